@@ -57,7 +57,8 @@ class Steps:
     async def run(self, before_each: Callable[[], None] | None = None) -> None:
         """Run every step. The transaction has decided the outcome, so neither an error nor the cancellation by a
         timeout or a drain may change it: a retry would repeat what is committed."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for step, otherwise in waiting:
             if before_each is not None:
                 before_each()

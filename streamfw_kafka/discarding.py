@@ -33,14 +33,18 @@ class GroupRemoval:
     """One removal; see `Discarding.remove`. It changes the group by a single commit."""
 
     def __init__(self, cluster: Cluster, subscription: Subscription, removal: Removal) -> None:
-        self._cluster, self._subscription, self._removal = cluster, subscription, removal
-        self._name, self._group = subscription.name, subscription.group
+        self._cluster = cluster
+        self._subscription = subscription
+        self._removal = removal
+        self._name = subscription.name
+        self._group = subscription.group
         self._retry = topic_of(subscription).retry_name(self._group) or f"{self._name}.{self._group}.retry"
         self._commits: dict[TopicPartition, tuple[int, str]] = {}
 
     async def portions(self, publish: Publish) -> AsyncIterator[Portion]:
         """Remove the messages. `publish` gets a dead letter."""
-        cluster, group = self._cluster, self._group
+        cluster = self._cluster
+        group = self._group
         if group.endswith(SUFFIX) or in_use(await mirrors_or_warning(cluster, group, self._name)):
             raise Unsupported(
                 f"Kafka cannot {self._removal.step} for the shared group {group!r} without its store: give --app "

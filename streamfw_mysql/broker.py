@@ -144,7 +144,8 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
         yield from name_mistakes(Queues(MySqlDialect(), 0, lambda names: None), subscription)
-        source, locks = subscription.source, locks_rows(subscription, self._settings.form)
+        source = subscription.source
+        locks = locks_rows(subscription, self._settings.form)
         if isinstance(source, QueueTable):
             if source.form == "advisory":
                 yield f"QueueTable({source.table!r}): on MySQL, choose form='lease' or form='rowlock'"
@@ -156,13 +157,15 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
 
     def mistakes_of_all(self, subscriptions: Sequence[Subscription]) -> Iterable[str]:
         """See `Broker.mistakes_of_all`."""
-        needed, size = sum(s.workers for s in subscriptions if s.transactional), self._settings.pool_size
+        needed = sum(s.workers for s in subscriptions if s.transactional)
+        size = self._settings.pool_size
         if needed > size:
             yield f"the transactional subscribers need {needed} connections: set pool_size={needed} ({size})"
 
     def connections(self, subscriptions: Sequence[Subscription]) -> int:
         """See `Broker.connections`."""
-        form, size = self._settings.form, self._settings.pool_size
+        form = self._settings.form
+        size = self._settings.pool_size
         users = [s for s in subscriptions if s.transactional or locks_rows(s, form)]
         return SESSIONS + 1 + sum(claims_of(s, size) for s in users)
 

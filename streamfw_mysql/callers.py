@@ -63,7 +63,9 @@ class CallerTransaction(SqlCallerUnit):
 
     def __init__(self, connection: object, settings: Settings, inserts: Inserts, accepted: set[object]) -> None:
         super().__init__(connection, DRIVERS)
-        self._settings, self._inserts, self._accepted = settings, inserts, accepted
+        self._settings = settings
+        self._inserts = inserts
+        self._accepted = accepted
 
     def _address(self) -> str:
         return self._settings.address

@@ -56,7 +56,8 @@ def _means_json(column: str, clause: str) -> bool:
 async def publishers_layout(session: Session, table: QueueTable, whole: bool = False) -> OwnLayout:
     """See `ReadLayout`. `whole`: also read the indexes and the foreign keys."""
     ((current, version),) = await session.rows("select database(), version()")
-    dialect, place = dialect_of(version), await _place(session, table, current)
+    dialect = dialect_of(version)
+    place = await _place(session, table, current)
     checks = await session.rows(_CHECKS, place) if isinstance(dialect, MariaDbDialect) else ()
     json = {name for name, clause in checks if _means_json(name, clause)}
     sql = f"select {FACTS} from information_schema.columns {_OF_TABLE} order by ordinal_position"
@@ -77,7 +78,9 @@ async def subscribers_layout(
     database: MySqlDatabase, session: Session, subscription: Subscription, decoder: RowBodies | None
 ) -> OwnLayout:
     """See `SqlConnection.layout_of`."""
-    table, ordered, log = subscription.source, subscription.ordered_by is not None, database.log
+    table = subscription.source
+    ordered = subscription.ordered_by is not None
+    log = database.log
     assert isinstance(table, QueueTable)
     layout = await publishers_layout(session, table, whole=True)
     facts = layout.facts
@@ -143,7 +146,8 @@ async def _indexes(session: Session, place: Sequence[str]) -> list[Index]:
     for found in await session.named(sql, place):
         part = {key.lower(): value for key, value in found.items()}
         if part["index_type"] == "BTREE" and part.get("is_visible") != "NO" and part.get("ignored") != "YES":
-            name, whole = str(part["index_name"]), part["column_name"] and not part["sub_part"]
+            name = str(part["index_name"])
+            whole = part["column_name"] and not part["sub_part"]
             index = indexes.setdefault(name, Index(name, part["non_unique"] == 0, False, []))
             index.columns.append(str(part["column_name"]) if whole else None)
     return list(indexes.values())
@@ -152,7 +156,8 @@ async def _indexes(session: Session, place: Sequence[str]) -> list[Index]:
 def _missing_index(layout: OwnLayout, ordered: bool) -> list[str] | None:
     """Return the columns for an index, unless one leads to the open rows in the order of claims. The optimizer cannot
     say, because it scans any small table."""
-    table, indexes = layout.table, layout.facts.indexes
+    table = layout.table
+    indexes = layout.facts.indexes
     fixed = [name for name in (table.queue, table.status, table.done, table.dead) if name]
     order = [name for name in (table.priority, None if ordered else table.due, table.order) if name] or [table.ids[0]]
     tested = re.findall(r"\w+", table.where or "")

@@ -41,7 +41,9 @@ class TypedColumn(OwnColumn):
 
     def __init__(self, dialect: MySqlDialect, found: Record, is_json: bool) -> None:
         name, self.base, type, nullable, digits, length, self._charset, default, extra = found
-        self._dialect, self.default, self.extra = dialect, (default or "").lower(), extra.lower()
+        self._dialect = dialect
+        self.default = (default or "").lower()
+        self.extra = extra.lower()
         kind = "json" if is_json else "uuid" if type == "char(32)" else _KINDS.get(self.base, "other")
         labels = re.findall(r"'((?:[^']|'')*)'", type) if kind == "enum" else []
         facts = ColumnFacts(

@@ -38,7 +38,8 @@ class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
     def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
         database = MySqlDatabase(settings, supervisor_of(self))
         super().__init__(database, inserts, settings.lease, settings.poll, settings.max_body)
-        self._settings, self._decoders = settings, decoders
+        self._settings = settings
+        self._decoders = decoders
         self.database.login.watch.listeners.append(self.reconnected)
 
     async def begin(self) -> None:

@@ -60,9 +60,12 @@ class MySqlDatabase(Database):
     dialect: MySqlDialect
 
     def __init__(self, settings: Settings, owner: Supervisor | None = None) -> None:
-        self.login, self.dialect, self.timeout = Login(settings), MySqlDialect(), settings.command_timeout
+        self.login = Login(settings)
+        self.dialect = MySqlDialect()
+        self.timeout = settings.command_timeout
         idle = math.ceil(max(term_of(settings.lease), 10)) + 1
-        self.shared, self._renewing = Pool(self.login, SESSIONS, idle, _OWN), Pool(self.login, 1, idle, _OWN)
+        self.shared = Pool(self.login, SESSIONS, idle, _OWN)
+        self._renewing = Pool(self.login, 1, idle, _OWN)
         self.claims = Pool(self.login, 10_000, idle, _OWN)
         self.reaper = Reaper(self.login, term_of(settings.lease), self._renewing, self.shared)
         self.handlers = HandlerSessions(self.login, settings, self.rows, self.reaper, Supervisor(owner))
@@ -84,7 +87,8 @@ class MySqlDatabase(Database):
         self.dialect = dialect_of(self.login.version, link.packet)
 
     async def _once(self, pool: Pool, work: Work[T], writes: bool) -> T:
-        link, committing = await pool.take(), False
+        link = await pool.take()
+        committing = False
         try:
             session = MySqlSession.on(link, *["start transaction"] * writes)
             result = await work(session)

@@ -28,7 +28,9 @@ class MySqlDialect(Dialect):
 
     collation = "utf8mb4_0900_bin"
     partial_indexes = False
-    lock, skip_locked, latest = "for update", "for update skip locked", "lock in share mode"
+    lock = "for update"
+    skip_locked = "for update skip locked"
+    latest = "lock in share mode"
     longest_name = _LONGEST_NAME
 
     def __init__(self, packet: int = 1 << 30) -> None:

@@ -51,7 +51,9 @@ class LentLink:
     was_silent = False
 
     def __init__(self, driver: Any, timeout: float) -> None:
-        self.driver, self._timeout, self._aborted = driver, timeout, False
+        self.driver = driver
+        self._timeout = timeout
+        self._aborted = False
         self._blocking = not hasattr(driver, "ensure_closed")  # of asyncmy and aiomysql
 
     @property

@@ -53,7 +53,8 @@ class HandlerSessions:
     async def try_xa(self, pool: Pool) -> BrokerRefused | None:
         """Run an empty XA transaction on a connection of `pool`. If the server refuses it, turn XA off and return the
         server's error."""
-        link, name = await pool.take(), f"'{new_token()}'"
+        link = await pool.take()
+        name = f"'{new_token()}'"
         try:
             with suppress(BrokerRefused):  # the setting needs the privilege SESSION_VARIABLES_ADMIN
                 await link.run(f"set autocommit = 1 {_TEMPORARY_TABLES}")

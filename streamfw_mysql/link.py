@@ -66,10 +66,12 @@ class Link:
     """
 
     def __init__(self, driver: asyncmy.Connection, timeout: float, decoding: Decoding) -> None:
-        self.driver, self._decoding = driver, decoding
+        self.driver = driver
+        self._decoding = decoding
         self._raw: Any = driver  # asyncmy has no public way to its transport and to further results
         self.timeout = timeout
-        self.packet, self.used = 1 << 30, time.monotonic()
+        self.packet = 1 << 30
+        self.used = time.monotonic()
         self.token = new_token()
         self.asked = math.inf
 
@@ -96,7 +98,8 @@ class Link:
 
     async def run(self, script: str, doing: str = "a statement", timeout: float | None = None) -> list[Result]:
         """Execute statements in one round trip, up to the first that fails. Raises `BrokerError`."""
-        data, raw = script.encode(), self._raw
+        data = script.encode()
+        raw = self._raw
         if len(data) + 2 > self.packet:  # the server would end the session
             raise BrokerRefused(
                 f"MySQL: {doing}: a statement of {len(data):,} bytes exceeds max_allowed_packet={self.packet}: "
@@ -109,10 +112,12 @@ class Link:
                 "MySQL: a statement of the handler is still under way: await it, and read or close an unbuffered "
                 "cursor, before the handler publishes or returns"
             )
-        self.used, seconds = time.monotonic(), timeout or self.timeout
+        self.used = time.monotonic()
+        seconds = timeout or self.timeout
         self.asked = self.used if len(data) < _SHORT else math.inf
         timer = asyncio.get_running_loop().call_later(seconds, self.abort)
-        results, lenient = list[Result](), self._decoding.lenient
+        results = list[Result]()
+        lenient = self._decoding.lenient
         try:
             if lenient:
                 self._decode_as(_LENIENT.name)
@@ -151,7 +156,8 @@ class Link:
         return ours
 
     def _decode_as(self, codec: str) -> None:
-        self._raw._encoding, self._raw._last_text_meta = codec, None
+        self._raw._encoding = codec
+        self._raw._last_text_meta = None
         self._raw._text_meta_cache.clear()  # it has the decoders of earlier results
 
     async def send(self, statements: Sequence[str]) -> Result:

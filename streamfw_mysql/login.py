@@ -67,12 +67,14 @@ class Login:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self._settings, self._decoding = settings, Decoding()
+        self._settings = settings
+        self._decoding = Decoding()
         self._plain = settings.tls == "disabled"
         self._unverified: ssl.SSLContext | None = None
         self.admission = Admission(logging.getLogger("streamfw.mysql"), self._try_login)
         self.watch = ServerWatch()
-        self.version, self.in_utc = "", False
+        self.version = ""
+        self.in_utc = False
         self.has_tokens = True
         self.abandoned: dict[str, int] = {}
         self.has_abandoned = asyncio.Event()
@@ -207,7 +209,8 @@ class Login:
         return self._unverified
 
     def _check(self, version: str) -> None:
-        self.version, product = version, "MariaDB" if "MariaDB" in version else "MySQL"
+        self.version = version
+        product = "MariaDB" if "MariaDB" in version else "MySQL"
         if tuple(map(int, re.findall(r"\d+", version)[:3])) < _OLDEST[product]:
             oldest = ".".join(map(str, _OLDEST[product]))
             raise BrokerRefused(f"{product} {version} is too old for queues: upgrade to {oldest} or later")

@@ -20,7 +20,8 @@ if TYPE_CHECKING:  # the stubs describe 0.3
     _Connection: Any = object
     _Packet: Any = object
 else:
-    _Connection, _Packet = asyncmy.Connection, MysqlPacket
+    _Connection = asyncmy.Connection
+    _Packet = MysqlPacket
 
 __all__ = ["connection_type", "has_ended"]
 
@@ -85,8 +86,10 @@ class _Stream:
     """Stands for the protocol of later releases."""
 
     def __init__(self, reader: Any) -> None:
-        self._reader, self._closed_waiter = reader, asyncio.get_running_loop().create_future()
-        reader.feed_eof, reader.set_exception = self._ending(reader.feed_eof), self._ending(reader.set_exception)
+        self._reader = reader
+        self._closed_waiter = asyncio.get_running_loop().create_future()
+        reader.feed_eof = self._ending(reader.feed_eof)
+        reader.set_exception = self._ending(reader.set_exception)
 
     def _ending(self, tell: Callable[..., None]) -> Callable[..., None]:
         def end(*error: BaseException) -> None:
@@ -106,11 +109,13 @@ class _OnStreams(_WithoutStates):
 
     async def connect(self) -> None:
         await super().connect()
-        self._proto, self._transport = _Stream(self._reader), self._writer.transport
+        self._proto = _Stream(self._reader)
+        self._transport = self._writer.transport
 
     def close(self) -> None:
         super().close()
-        self._connected, self._transport = False, None
+        self._connected = False
+        self._transport = None
 
     @property
     def _stream_broken(self) -> bool:

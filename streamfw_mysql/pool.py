@@ -25,8 +25,10 @@ class Pool:
     """
 
     def __init__(self, login: Login, size: int, idle: int, variables: str) -> None:
-        self.idle, self._variables = idle, variables
-        self._login, self._room = login, asyncio.Semaphore(size)
+        self.idle = idle
+        self._variables = variables
+        self._login = login
+        self._room = asyncio.Semaphore(size)
         self._idle: list[Link] = []
         self._taken: set[Link] = set()
         self._closed = False

@@ -45,7 +45,9 @@ class _Lock:
     """See `Locking`."""
 
     def __init__(self, rows: SqlRows, transaction: LongTransaction, broke: Callable[[], None]) -> None:
-        self._rows, self.transaction, self._broke = rows, transaction, broke
+        self._rows = rows
+        self.transaction = transaction
+        self._broke = broke
         self.entered = False
 
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
@@ -93,21 +95,22 @@ class LockSource(LockedSource):
         lease: float,
         settings: Settings,
     ) -> None:
-        before, after = ("start transaction",), tuple[str, ...]()
+        before = ("start transaction",)
+        after = tuple[str, ...]()
         if (idle := math.ceil(lease) + 1) > database.claims.idle:
-            before, after = (
-                (f"set wait_timeout = {idle}; {before[0]}",),
-                (f"set wait_timeout = {database.claims.idle}",),
-            )
+            before = (f"set wait_timeout = {idle}; {before[0]}",)
+            after = (f"set wait_timeout = {database.claims.idle}",)
 
         def begin(broke: Callable[[], None]) -> _Lock:
             if subscription.transactional:
                 return _Lock(rows, database.transaction(Terms()), broke)
             return _Lock(rows, LongTransaction(database.claims, before, after), broke)
 
-        most, poll = claims_of(subscription, settings.pool_size), settings.poll
+        most = claims_of(subscription, settings.pool_size)
+        poll = settings.poll
         super().__init__(home, subscription, rows.layout.table, rows, lease, poll, queues.max_body, begin, most)
-        self.rows, self.store = rows, (home, database, queues)
+        self.rows = rows
+        self.store = (home, database, queues)
 
     def _spared(self) -> Spared:
         """A snapshot does not show which rows our own claims have locked."""
@@ -131,9 +134,13 @@ class _InLock(SqlUnit):
         if lock is None or not lock.open or (locking := cast(_Lock, lock.locking)).entered:
             source.leave_claim(rows)  # a claim serves one call of a handler, and would wait for these rows for ever
             raise LeaseLost(rows[0], "its claim had ended before its handler began")
-        self._source, self._rows, self._lock, locking.entered = source, rows, lock, True
+        self._source = source
+        self._rows = rows
+        self._lock = lock
+        locking.entered = True
         self.open = cast(HandlerTransaction, locking.transaction)
-        self._ids, self._ended = [row.id for row in rows], False
+        self._ids = [row.id for row in rows]
+        self._ended = False
 
     async def __aenter__(self) -> Self:
         self._source.out.held.update(self._ids)
@@ -142,7 +149,8 @@ class _InLock(SqlUnit):
         except BaseException:
             await self._close()
             raise
-        self.connection, self.watch = self.open.connection, self.open.watch
+        self.connection = self.open.connection
+        self.watch = self.open.watch
         return self
 
     async def _finished(self, session: Session) -> None:
@@ -155,7 +163,9 @@ class _InLock(SqlUnit):
         await self._source.end_unwritten(self._lock)
 
     async def _close(self) -> None:
-        self._over, ended, self._ended = True, self._ended, True
+        self._over = True
+        ended = self._ended
+        self._ended = True
         try:
             if not ended:
                 await self.open.undo()

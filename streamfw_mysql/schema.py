@@ -53,7 +53,8 @@ async def migrated(database: MySqlDatabase) -> Sequence[str]:
     last one stores the format."""
     if not await missing_steps(database):
         return ()
-    link, doing = await database.login.connect(f"wait_timeout = {_PATIENCE}"), "creating the tables of streamfw"
+    link = await database.login.connect(f"wait_timeout = {_PATIENCE}")
+    doing = "creating the tables of streamfw"
     try:
         turn = f"select get_lock(concat('streamfw ', crc32(database())), {_PATIENCE})"
         if (await link.run(turn, doing, _PATIENCE + 10))[0].rows[0][0] != 1:

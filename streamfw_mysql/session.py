@@ -45,7 +45,9 @@ class MySqlSession:
     """See `Session`. It ends with `flush`."""
 
     def __init__(self, send: Send, *first: str) -> None:
-        self._send, self._deferred, self._size = send, list(first), 0
+        self._send = send
+        self._deferred = list(first)
+        self._size = 0
         self._clock: tuple[int, float] | None = None
         self._prefix = ""
 
@@ -60,7 +62,9 @@ class MySqlSession:
 
     async def flush(self, *last: str) -> Result:
         """Send what was deferred, and these statements. Return the result of the last."""
-        statements, self._deferred, self._size = [*self._deferred, *last], [], 0
+        statements = [*self._deferred, *last]
+        self._deferred = []
+        self._size = 0
         return await self._send(statements) if statements else Result((), 0, None)
 
     async def _add(self, statement: str) -> None:
@@ -93,12 +97,16 @@ class MySqlSession:
             for row in rows:
                 await self._add(filled(sql, row))
             return
-        head, tail, some, size = filled(insert[1], ()), filled(insert[3], ()), list[str](), 0
+        head = filled(insert[1], ())
+        tail = filled(insert[3], ())
+        some = list[str]()
+        size = 0
         for row in rows:
             text = filled(insert[2], row)
             if some and size + len(text) > _TOGETHER:
                 await self._add(head + ",".join(some) + tail)
-                some, size = [], 0
+                some = []
+                size = 0
             some.append(text)
             size += len(text)
         if some:

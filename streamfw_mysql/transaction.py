@@ -82,7 +82,9 @@ class LongTransaction:
     chain = "commit and chain"
 
     def __init__(self, pool: Pool, before: tuple[str, ...], after: tuple[str, ...] = ()) -> None:
-        self._pool, self._before, self._after = pool, before, after
+        self._pool = pool
+        self._before = before
+        self._after = after
         self._link: Link | LentLink | None = None
         self._turn = asyncio.Lock()
         self._on_end: Callable[[object], None] | None = None
@@ -120,7 +122,8 @@ class LongTransaction:
 
     async def close(self) -> None:
         """Roll back unless it is committed, and give the connection back. May be called again."""
-        link, self._link = self._link, None
+        link = self._link
+        self._link = None
         if link is None:
             return
         if self._on_end is not None and isinstance(link, Link):
@@ -145,7 +148,9 @@ class HandlerTransaction(LongTransaction):
 
     def __init__(self, handlers: HandlerSessions, lender: Lender | None, internal: bool = False) -> None:
         super().__init__(handlers.pool, (handlers.setup,))
-        self._handlers, self._lender, self.watch = handlers, lender, StatementWatch()
+        self._handlers = handlers
+        self._lender = lender
+        self.watch = StatementWatch()
         self._internal = internal
         self._session: Sequence[Any] = ()
         self._began = time.monotonic()
@@ -188,7 +193,8 @@ class HandlerTransaction(LongTransaction):
         if not hasattr(loan.driver, "get_autocommit"):
             raise BrokerRefused(f"MySQL: the ORM uses {type(loan.driver).__module__}, which is no driver of MySQL")
         self._link = link = LentLink(loan.driver, self._handlers.timeout)
-        self.connection, self.watch = loan.driver, loan.watch
+        self.connection = loan.driver
+        self.watch = loan.watch
         link.report_waits(self.watch)
         if lender not in self._handlers.lenders:
             own = await self._handlers.rows(f"select {IDENTITY}")
@@ -296,7 +302,9 @@ class HandlerTransaction(LongTransaction):
 
     async def close(self) -> None:
         """See `OpenTransaction.close`."""
-        link, loan, self.loan = self._link, self.loan, None
+        link = self._link
+        loan = self.loan
+        self.loan = None
         self._take_back()
         self._handlers.silence.remove(self.watch)
         if isinstance(link, Link):

@@ -86,7 +86,8 @@ class Client:
         It gives up when each server has failed, so one that is down does not end a slow login at another.
         A server that has refused the login is not asked again.
         """
-        options, before = await self._login(), self._wire
+        options = await self._login()
+        before = self._wire
         attempts = self.tasks.child()
         errors: dict[_Host, BrokerError] = {}  # the refusal of each server, or else its last error
         try:

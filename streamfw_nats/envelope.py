@@ -63,7 +63,8 @@ def sealed(message: Outgoing, once: str = "") -> bytes:
         elif own is not None:
             packed.append((_OWN, _raw(name), _raw(own)))
     for place, (name, value) in enumerate(message.headers.pairs):
-        outward, text = _OUTWARD.get(name, name), _text(value or b"")
+        outward = _OUTWARD.get(name, name)
+        text = _text(value or b"")
         is_free = name not in _RESERVED and outward not in lines
         if is_free and _SIMPLE_NAME.fullmatch(name) and _SIMPLE_VALUE.fullmatch(text):
             lines[outward] = text
@@ -85,7 +86,8 @@ def opened(block: bytes | None) -> Envelope:
     packed: list[tuple[int, bytes, bytes | None]] = []
     for line in block.split(b"\r\n")[1:]:
         raw_name, colon, value = line.partition(b":")
-        name, value = _text(raw_name.strip()), value.strip()
+        name = _text(raw_name.strip())
+        value = value.strip()
         if name in (ID, KEY):
             own[name] = _text(value)
         elif name == PACKED and (found := _unpacked(value)):

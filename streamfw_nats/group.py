@@ -102,7 +102,9 @@ class Group:
     """Each method raises `BrokerError`. A `timeout` replaces the option ``command_timeout``."""
 
     def __init__(self, jetstream: JetStream, stream: str, durable: str) -> None:
-        self.jetstream, self.stream, self.durable = jetstream, stream, durable
+        self.jetstream = jetstream
+        self.stream = stream
+        self.durable = durable
         self.bucket = jetstream.client.settings.bucket
         self._prefix = f"$KV.{self.bucket}.{escaped(stream)}.{escaped(durable)}."
         self._full_at = -math.inf

@@ -162,7 +162,8 @@ class JetStream:
         """Send requests in order. Return the answer or the error of each."""
         results: list[_A | BrokerError] = []
         for first in range(0, len(requests), _TOGETHER):
-            wire, some = await self.client.wire(), requests[first : first + _TOGETHER]
+            wire = await self.client.wire()
+            some = requests[first : first + _TOGETHER]
             answers = await wire.ask_all(some, timeout or self.client.settings.command_timeout)
             for request, answer in zip(some, answers, strict=True):
                 result = answer if isinstance(answer, BrokerError) else msgspec.json.decode(answer, type=kind)

@@ -76,7 +76,8 @@ class NatsConsumer:
 
 def covers(pattern: str, subject: str) -> bool:
     """Return whether a filter matches a subject. ``*`` stands for one token, and a final ``>`` for one or more."""
-    wanted, tokens = pattern.split("."), subject.split(".")
+    wanted = pattern.split(".")
+    tokens = subject.split(".")
     if wanted[-1] == ">" and len(tokens) >= len(wanted):
         wanted[-1:] = ["*"] * (len(tokens) - len(wanted) + 1)
     return len(wanted) == len(tokens) and all(one in ("*", token) for one, token in zip(wanted, tokens, strict=True))
@@ -151,7 +152,8 @@ def name_mistake(name: str) -> str | None:
 
 def mistakes_of(subscription: Subscription) -> Iterator[str]:
     """See `Broker.mistakes`."""
-    source, dead_letter = subscription.source, subscription.dead_letter
+    source = subscription.source
+    dead_letter = subscription.dead_letter
     if isinstance(source, NatsConsumer):
         yield from _consumer_mistakes(source, subscription.listed_at)
     elif source is not None:

@@ -31,7 +31,9 @@ from .wire import Answer, Request, Wire
 
 __all__ = ["Publisher"]
 
-_MOST, _MOST_BYTES = 1000, 8 * 1024 * 1024  # without a confirm, because the queue before a stream has a limit
+# Without a confirm, because the queue before a stream has a limit.
+_MOST = 1000
+_MOST_BYTES = 8 * 1024 * 1024
 _FOR_LETTERS: Final = 4096  # bytes of ``max_payload`` that stay free for the error and the origin of a dead letter
 _TRUSTED: Final = 5.0  # seconds for which a name counts as read, before its stream is asked again
 _REMEMBERED: Final = 10_000  # names
@@ -85,7 +87,9 @@ class Publisher:
     """Sends the messages of a call together, and then waits for their confirms."""
 
     def __init__(self, jetstream: JetStream, topology: Topology, requests: CoreRequests) -> None:
-        self._jetstream, self._topology, self._client = jetstream, topology, jetstream.client
+        self._jetstream = jetstream
+        self._topology = topology
+        self._client = jetstream.client
         self._requests = requests
         self._core_filters = self._client.settings.core_filters
         self._known: set[str] = set()  # names whose streams keep messages
@@ -176,7 +180,8 @@ class Publisher:
                 size += len(message.body)
             if len(window) >= _MOST or size >= _MOST_BYTES or place == len(messages) - 1:
                 await self._send(wire, window, messages, results)
-                window, size = [], 0
+                window = []
+                size = 0
         return results
 
     async def _route(self, message: Outgoing) -> _Routing:
@@ -240,7 +245,8 @@ class Publisher:
             headers = sealed(message, _origin_of(message))
         except UnicodeEncodeError:
             return _error(Rejected, "its id, its key or the name of a header has lone surrogates", message)
-        body, room = len(message.body), wire.max_payload
+        body = len(message.body)
+        room = wire.max_payload
         if not message.stored:
             room -= min(_FOR_LETTERS, room // 4)
             if body > self._client.settings.max_body:

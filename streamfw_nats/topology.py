@@ -41,7 +41,8 @@ class Topology:
 
     def __init__(self, jetstream: JetStream) -> None:
         self._jetstream = jetstream
-        self._server, self._settings = jetstream.client.server, jetstream.client.settings
+        self._server = jetstream.client.server
+        self._settings = jetstream.client.settings
         self._creates = self._settings.declare == "create"
         self._creating: dict[str, asyncio.Task[str]] = {}
         self._subscribed: set[str] = set()
@@ -80,7 +81,8 @@ class Topology:
         raise BrokerUnavailable(f"{self._server}: the stream for {name!r} cannot be created: {problem}")
 
     async def _create_stream(self, name: str) -> bool:
-        jetstream, stream = self._jetstream, stream_of(name)
+        jetstream = self._jetstream
+        stream = stream_of(name)
         config: dict[str, object] = {"name": stream, "retention": "interest", "storage": "file"}
         if (info := await jetstream.stream(stream)) is None:
             origins = [self._letters_of[name]] if name in self._letters_of else []
@@ -192,7 +194,8 @@ class Topology:
 
     async def register(self, subscription: Subscription, among: Sequence[Subscription]) -> tuple[Group, ConsumerInfo]:
         """Return a group and its consumer. If it is the first of its name, those `among` its app are created too."""
-        name, is_plain = subscription.name, subscription.source is None
+        name = subscription.name
+        is_plain = subscription.source is None
         self._subscribed.add(name)
         if subscription.dead_letter is not None:
             self._letters_of[subscription.dead_letter] = subscription
@@ -249,7 +252,8 @@ class Topology:
             return True  # another process was quicker, with other settings
 
     async def _refuse_unusable(self, subscription: Subscription, group: Group, info: ConsumerInfo) -> None:
-        config, dead_letter = info.config, subscription.listed_at
+        config = info.config
+        dead_letter = subscription.listed_at
         if config.deliver_subject:
             raise BrokerRefused(f"{group} is a push consumer: create a pull consumer for streamfw")
         if config.ack_policy != "explicit":
@@ -273,7 +277,9 @@ class Topology:
             )
         if stream is not None and group.bucket:
             found += await self._bucket_warnings(stream)
-        config, source, dead_letter = info.config, subscription.source, subscription.dead_letter
+        config = info.config
+        source = subscription.source
+        dead_letter = subscription.dead_letter
         if config.max_deliver > 0:
             found.append(
                 f"{group} has max_deliver={config.max_deliver}. The server then gives up a message without a dead "

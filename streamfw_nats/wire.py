@@ -221,7 +221,8 @@ class Wire:
                 (last,) = await self.ask_all([self._ping], timeout)
                 waiting.end(last)
             while len(waiting.answers) < len(requests):
-                answered, received = len(waiting.answers), self._received
+                answered = len(waiting.answers)
+                received = self._received
                 await asyncio.wait([waiting.complete], timeout=timeout)
                 if len(waiting.answers) == answered:
                     self._give_up(waiting, timeout, is_dead=self._received == received)

@@ -39,7 +39,9 @@ class Access:
     def __init__(
         self, database: Database, settings: Settings, check_open: Callable[[], None], tasks: Supervisor
     ) -> None:
-        self.database, self.settings, self.check_open = database, settings, check_open
+        self.database = database
+        self.settings = settings
+        self.check_open = check_open
         self.tasks = tasks
         self.statements = Statements(settings.schema)
         timeout = settings.command_timeout

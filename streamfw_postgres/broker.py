@@ -138,7 +138,8 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         self._settings = settings = parsed(url, **given)
-        self.routes, self._inserts = TableRoutes(routes), TableInserts(settings.max_body, wakes=settings.schema)
+        self.routes = TableRoutes(routes)
+        self._inserts = TableInserts(settings.max_body, wakes=settings.schema)
         # The poll guarantees that a delay ends. Notifications and timers usually end it within a millisecond.
         self._by_leases = msgspec.structs.replace(
             PostgresBroker.capabilities, delay=1.3 * settings.poll, max_body=settings.max_body

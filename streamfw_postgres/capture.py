@@ -159,13 +159,16 @@ class _Sender(Component):
     _tombstones: bool
 
     def __init__(self, app: App, envelope: Envelope, options: DebeziumOptions) -> None:
-        self._app, self._envelope, self._options = app, envelope, options
+        self._app = app
+        self._envelope = envelope
+        self._options = options
         self._troubles: list[Trouble] = []
         self._warned: set[tuple[str, ...]] = set()
 
     async def begin(self, app: RunningApp) -> None:
         capabilities = self._app.build().brokers[_TARGET].capabilities
-        self._tombstones, self._labels_json = capabilities.tombstones, capabilities.json_content_type
+        self._tombstones = capabilities.tombstones
+        self._labels_json = capabilities.json_content_type
         # Freeing one large block raises glibc's thresholds (mallopt(3), M_MMAP_THRESHOLD). Otherwise it returns the
         # buffers of each batch to the system, and faulting them in again costs a tenth of the CPU time.
         bytes(4 * 1024 * 1024)
@@ -226,17 +229,20 @@ class _Sender(Component):
             forms.clear()
         if self._envelope == "debezium" and self._tombstones:  # Debezium's topic for a name that Kafka forbids
             target = re.sub("[^A-Za-z0-9._-]", "_", target)
-        transaction, suffix = None, ""
+        transaction = None
+        suffix = ""
         for change in changes:
             row = change.body
             if row.transaction is not transaction:
-                transaction, suffix = row.transaction, id_suffix(row)
+                transaction = row.transaction
+                suffix = id_suffix(row)
             if (form := forms.get(row.relation)) is None:
                 form = forms[row.relation] = await self._form(row.relation)
             try:
                 parts = form(row, change)
             except Exception as error:  # another try would fail too, and hold up the table
-                parts, dead[len(ends)] = (), DeadLetter(f"the change cannot be encoded: {error!r}")
+                parts = ()
+                dead[len(ends)] = DeadLetter(f"the change cannot be encoded: {error!r}")
             for place, (key, body, headers) in enumerate(parts):
                 if body is TOMBSTONE and not self._tombstones:
                     continue
@@ -319,7 +325,8 @@ def _outcomes(
 ) -> list[Outcome | None]:
     """Return what happens to each change. After one that was not accepted, all are sent again, to keep their order."""
     outcomes: list[Outcome | None] = []
-    first, held = 0, False
+    first = 0
+    held = False
     for end in ends:
         errors = [error for error in answers[first:end] if error is not None]
         refused = next((error for error in errors if isinstance(error, Rejected)), None)

@@ -22,7 +22,9 @@ from .wal.change import LogSource
 __all__ = ["connections_needed", "pool_mistakes", "room_warnings", "slot_mistakes", "subscription_mistakes"]
 
 LONGEST_NAME: Final = 2680  # an entry of a btree index has at most 2,704 bytes (a third of a page) with its header
-QUICK, SLOW = 3, 2  # shared sessions for short statements, and for slow work
+# Shared sessions for short statements, and for slow work.
+QUICK = 3
+SLOW = 2
 SHARED: Final = QUICK + SLOW + 3  # with those for publishing, listening and renewing
 FEW: Final = 3  # in the place of those, for an app without handlers
 # The limit that leaves the fewest connections: their number, the limit, its kind, and its role or database. Those of a
@@ -93,9 +95,12 @@ async def room_warnings(
     ((free, most, kind, name),) = await fetch_facts(role, _ROOM)
     if needed - 1 <= free:  # this connection is already open
         return []
-    owner, limit, mend = "the server", f"max_connections={most}", "max_connections"
+    owner = "the server"
+    limit = f"max_connections={most}"
+    mend = "max_connections"
     if kind:
-        owner, limit = f"{kind} {name}", f"its connection limit of {most}"
+        owner = f"{kind} {name}"
+        limit = f"its connection limit of {most}"
         mend = f"it with `alter {kind} {name} connection limit {most - free + needed - 1}`"
     return [
         f"this app may open {needed} connections, and {owner} has {max(free, 0)} free of {limit}: "

@@ -85,7 +85,9 @@ class PostgresOffsets(OffsetStore):
             raise ValueError("PostgresOffsets: postgres://user:password@host:port/database is needed")
         if not schema or "\0" in schema or len(schema.encode()) > 63:
             raise ValueError(f"PostgresOffsets(schema={schema!r}): 1 to 63 bytes of text are needed")
-        self.dsn, self.schema, self.timeout = dsn, schema, timeout
+        self.dsn = dsn
+        self.schema = schema
+        self.timeout = timeout
         self.migrates = migrate
         self._login = Login(dsn, Secret(password, password_file), _CONNECT)
         self._admission = Admission(logging.getLogger("streamfw.postgres"))
@@ -169,7 +171,8 @@ class PostgresOffsets(OffsetStore):
 
 class _InPostgres(Bookmark):
     def __init__(self, offsets: PostgresOffsets, place: Place) -> None:
-        self._offsets, self._place = offsets, place
+        self._offsets = offsets
+        self._place = place
         self._token = self._number = 0
         self._connection: asyncpg.Connection | None = None
         self._closed = False
@@ -177,7 +180,8 @@ class _InPostgres(Bookmark):
     async def take(self) -> int | None:
         token = secrets.randbits(62) + 1
         rows = await self._fetch(_TAKE, token)
-        self._token, self._number = token, 0
+        self._token = token
+        self._number = 0
         found, self.witness = rows[0]
         return None if found is None else int(found)
 
@@ -209,7 +213,8 @@ class _InPostgres(Bookmark):
 
     async def close(self) -> None:
         self._closed = True
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is None or connection.is_closed():
             return
         try:

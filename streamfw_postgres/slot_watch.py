@@ -44,7 +44,8 @@ class SlotWatch(Component):
     name = "slots"
 
     def __init__(self, broker: str = "default", *, max_retained: int = 10 * 1024**3) -> None:
-        self._broker, self._max_retained = broker, max_retained
+        self._broker = broker
+        self._max_retained = max_retained
         self._connection: PostgresConnection
         self._slots: Sequence[ListedSlot] = ()
         self._gaps: Sequence[Gap] = ()
@@ -59,12 +60,15 @@ class SlotWatch(Component):
         """See `Component.begin`."""
         connection = app.connection(self._broker)
         assert isinstance(connection, PostgresConnection)
-        self._connection, self._ending = connection, asyncio.Event()
+        self._connection = connection
+        self._ending = asyncio.Event()
         await self._look()
 
     async def _look(self) -> None:
         listing = await self._connection.slot_listing()
-        before, self._slots, self._gaps = self._slots, listing.slots, listing.gaps
+        before = self._slots
+        self._slots = listing.slots
+        self._gaps = listing.gaps
         if listing.standby.error is not None:  # what only the standby knows stays as it was
             left = {slot.name for slot in before if slot.left}
             self._slots = [slot for slot in before if slot.server == "standby"]

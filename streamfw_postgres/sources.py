@@ -39,7 +39,8 @@ _COPYING: Final = 3600.0  # seconds allowed for copying the messages that were k
 
 def _addresses(subscription: Subscription) -> set[str]:
     """Return the names in notifications that concern a subscription."""
-    name, table = subscription.name, subscription.source
+    name = subscription.name
+    table = subscription.source
     return {name, address_of(table, name)} if isinstance(table, QueueTable) else {name}
 
 
@@ -50,8 +51,12 @@ class QueueSources:
     """
 
     def __init__(self, host: Host, access: Access, waking: Waking, own_tables: OwnTables, logs: PostgresLogs) -> None:
-        self._host, self._access, self._waking = host, access, waking
-        self._own_tables, self._logs, self._settings = own_tables, logs, access.settings
+        self._host = host
+        self._access = access
+        self._waking = waking
+        self._own_tables = own_tables
+        self._logs = logs
+        self._settings = access.settings
         self.batchers = Batchers(access.quick, access.settings.schema, waking.poller, access.tasks)
         self.opened: list[QueueSource | RowSource] = []
         self._subscribing = WeakValueDictionary[str, asyncio.Lock]()
@@ -86,7 +91,9 @@ class QueueSources:
 
     async def subscribe(self, subscription: Subscription) -> int:
         """Register a group in the standard table, and return the id of its row in the table ``consumer``."""
-        access, name, group = self._access, subscription.name, subscription.group
+        access = self._access
+        name = subscription.name
+        group = subscription.group
         # The groups of one name are registered in the order of the calls, because the first gets the kept messages.
         async with self._subscribing.setdefault(name, asyncio.Lock()):
             await self._logs.leave_log(name, group)

@@ -29,7 +29,8 @@ class Waking:
     """
 
     def __init__(self, access: Access) -> None:
-        self._access, settings = access, access.settings
+        self._access = access
+        settings = access.settings
         self.wakes = Wakes()
         self.candidate = Candidate()
         self.poller = Poller(access.shared("polling"), settings.schema, settings.poll, access.tasks)
@@ -77,7 +78,8 @@ class Waking:
 
     def listen(self) -> None:
         """Begin to receive notifications. Does nothing if every way to the server leads through a pooler."""
-        access, settings = self._access, self._access.settings
+        access = self._access
+        settings = self._access.settings
         if self.listener is None and not access.database.direct.pooled:
             self.listener = Listener(
                 access.dedicated("listening", max(settings.command_timeout, CHECK_WITHIN), IDLE),

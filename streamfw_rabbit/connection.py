@@ -95,7 +95,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             self._sources.remove(source)
             await source.close()
             raise
-        given, dead = subscription.source, subscription.listed_at
+        given = subscription.source
+        dead = subscription.listed_at
         if isinstance(given, Stream) and dead and (given.declare or self.settings.declare) == "declare":
             self.publisher.keeper.keep(dead)
         return source
@@ -221,7 +222,8 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         """See `Retrying.retries`. Only with an order and for streams, from their notes, so without bodies and headers.
         Retry queues are not read, because that would change the pauses of their messages."""
         self._check_open()
-        source, ordered = subscription.source, subscription.ordered_by is not None
+        source = subscription.source
+        ordered = subscription.ordered_by is not None
         if isinstance(source, Stream) and has_notes(subscription, source, self.settings):
             queue = topology.group_queue(source.name, subscription.group)
         elif not isinstance(source, Stream) and ordered and topology.retries(subscription, self.settings):

@@ -54,9 +54,12 @@ class QueueRemoval:
         subscription: Subscription,
         removal: Removal,
     ) -> None:
-        self._supervisor, self._publisher = supervisor, publisher
-        self._subscription, self._removal = subscription, removal
-        self._plan, self._queue = plan_of(subscription, settings), queue_name(subscription, settings)
+        self._supervisor = supervisor
+        self._publisher = publisher
+        self._subscription = subscription
+        self._removal = removal
+        self._plan = plan_of(subscription, settings)
+        self._queue = queue_name(subscription, settings)
         self._consumers = 0
 
     async def portions(self) -> AsyncIterator[Portion]:

@@ -198,7 +198,8 @@ def reason(error: BaseException | None) -> Closed:
     code = next((code for kind, code in _CODES.items() if isinstance(error, kind)), 0)
     text = str(error.args[0]) if error.args else ""
     if not code and isinstance(error, (driver.ConnectionClosed, driver.ChannelClosed)) and len(error.args) == 2:
-        code, text = error.args[0] or 0, str(error.args[1] or "")
+        code = error.args[0] or 0
+        text = str(error.args[1] or "")
     if isinstance(error, (driver.ChannelClosed, driver.AMQPChannelError)):
         return Closed("channel" if code else "local", code, text)
     if code:

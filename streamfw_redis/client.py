@@ -41,7 +41,9 @@ _SHARED: Final = 4  # connections; one more is for large arguments
 _PATIENCE: Final = 0.1  # seconds that a command waits for a further connection
 _LARGE: Final = 1_000_000  # bytes; proto-max-bulk-len and client-query-buffer-limit are at least 1 MiB
 _ANSWERED: Final = 1.0  # seconds for that harmless command. A needless new connection costs little
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.2  # seconds before a redirected command is sent again
+# Seconds before a redirected command is sent again.
+_FIRST_PAUSE = 0.005
+_LONGEST_PAUSE = 0.2
 _HELLO: Final = pack(("HELLO", 2))  # a user may lack the right to PING
 _TOO_LONG: Final = "ERR Protocol error: invalid bulk length"
 
@@ -77,14 +79,16 @@ class Client:
         self._guides: Guides | None = None
         self.server = f"Redis at {shown(settings.hosts[0])}"
         if settings.master_name:
-            self._guides, self.server = Sentinels(settings, owner), f"Redis {settings.master_name!r}"
+            self._guides = Sentinels(settings, owner)
+            self.server = f"Redis {settings.master_name!r}"
         elif settings.hash_tag:
             self._slot = Slot(settings.hash_tag)
             self._guides = self.cluster = Cluster(settings, self._slot, owner)
             self.server = f"the Redis Cluster of {shown(settings.hosts[0])}"
         self._sockets: dict[int, Socket] = {}
         self._opening: dict[int, asyncio.Task[Socket | BrokerError]] = {}
-        self._large_turn, self._safe_size = asyncio.Lock(), math.inf
+        self._large_turn = asyncio.Lock()
+        self._safe_size = math.inf
         self._trusted = settings.health_check_interval or math.inf
         self.closed = False
         self.admission = Admission(logging.getLogger("streamfw.redis"), self._try_login)
@@ -118,10 +122,12 @@ class Client:
 
     async def call(self, *command: Argument) -> Any:
         """Return the server's answer. Raises `BrokerError`, and `Cut` if the command may have taken effect."""
-        packed, size = pack(command), 0
+        packed = pack(command)
+        size = 0
         if len(packed) > _LARGE:
             size = max((len(one) for one in command if isinstance(one, bytes)), default=0)
-        pause, deadline = _FIRST_PAUSE, math.inf
+        pause = _FIRST_PAUSE
+        deadline = math.inf
         while True:
             try:
                 if size > _LARGE:
@@ -204,7 +210,8 @@ class Client:
     async def socket(self) -> Socket:
         """Return the shared connection for the next command. Raises `BrokerError`."""
         self.check_open()
-        busy, unused = [], []
+        busy = []
+        unused = []
         for slot in range(_SHARED):
             socket = self._usable(slot)
             if socket is not None and not socket.waiting:

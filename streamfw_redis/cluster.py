@@ -100,7 +100,8 @@ class Cluster(Guides):
         return self._note_map()
 
     def _note_map(self) -> Place:
-        primary, nodes = self._primary_of(self._slot.number), self._nodes
+        primary = self._primary_of(self._slot.number)
+        nodes = self._nodes
         assert primary is not None
         known = dict.fromkeys((*self._settings.hosts, *nodes))
         self._places = list(dict.fromkeys((*(place for place in self._places if place in known), *known)))

@@ -57,7 +57,8 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
 
     def __init__(self, settings: Settings, warnings: Sequence[str] = ()) -> None:
         self._warnings = warnings
-        self._settings, self._client = settings, Client(settings, supervisor_of(self))
+        self._settings = settings
+        self._client = Client(settings, supervisor_of(self))
         self._looks = supervisor_of(self).child()
         self._publisher = Publisher(self._client, settings.max_body)
         self._watcher = Watcher(self._client, self._looks)
@@ -104,7 +105,8 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
             raise BrokerRefused(mistake)
         if isinstance(subscription.source, Channel):
             return "a channel stores nothing"
-        name, group = subscription.name, subscription.group
+        name = subscription.name
+        group = subscription.group
         await self._create_first_groups([one for one in among if one.name == name])
         if await self._client.run(CREATE_GROUP, script_keys(name, group), raw(group), ""):
             raise BrokerRefused(

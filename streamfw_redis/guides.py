@@ -30,8 +30,10 @@ class Guides(ABC):
     """
 
     def __init__(self, settings: Settings, every: float, unanswered: str, owner: Supervisor) -> None:
-        self._settings, self._places = settings, list(settings.hosts)
-        self._every, self._unanswered = every, unanswered
+        self._settings = settings
+        self._places = list(settings.hosts)
+        self._every = every
+        self._unanswered = unanswered
         self._sockets: dict[Place, Socket] = {}
         self._turn = asyncio.Lock()
         self._asked = 0
@@ -73,7 +75,8 @@ class Guides(ABC):
         async with self._turn:
             if self._outage is not None and self._asked != asked:  # callers share a failure, which may take long
                 raise self._outage
-            self._outage, failures = None, []
+            self._outage = None
+            failures = []
             for guide in tuple(self._places):
                 try:
                     self._primary = await self._ask_one(guide)

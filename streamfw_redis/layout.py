@@ -147,10 +147,14 @@ def content_of(name: str, entry_id: bytes, fields: Sequence[bytes]) -> Content:
     values = dict(zip(fields[::2], fields[1::2], strict=True))
     added = entry_id.partition(b"-")[0]
     if (body := values.pop(b"body", None)) is None:
-        body, values = json.dumps({text(field): text(value) for field, value in values.items()}).encode(), {}
-    message_id, key = values.pop(b"id", None), values.pop(b"key", None)
-    attempts, time = _number(values.pop(ATTEMPTS, b"")), _number(values.pop(TIME, b"")) or int(added)
-    headers, error = unpacked(values.pop(HEADERS, b"")), text(values.pop(ERROR, b""))
+        body = json.dumps({text(field): text(value) for field, value in values.items()}).encode()
+        values = {}
+    message_id = values.pop(b"id", None)
+    key = values.pop(b"key", None)
+    attempts = _number(values.pop(ATTEMPTS, b""))
+    time = _number(values.pop(TIME, b"")) or int(added)
+    headers = unpacked(values.pop(HEADERS, b""))
+    error = text(values.pop(ERROR, b""))
     if values:
         headers = Headers.of((*headers.pairs, *[(text(field), value) for field, value in values.items() if field]))
     identity = f"{name}-{entry_id.decode()}" if message_id is None else text(message_id)

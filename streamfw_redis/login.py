@@ -48,7 +48,8 @@ async def log_in(
     tls = None
     if s.sentinel_tls if sentinel else s.tls:
         tls = current_tls(s.ca, s.cert, s.key, verify=s.ssl_cert_reqs != "none", check_hostname=s.ssl_check_hostname)
-    loop, socket = asyncio.get_running_loop(), None
+    loop = asyncio.get_running_loop()
+    socket = None
     failure: BrokerError
     try:
         async with asyncio.timeout(timeout):

@@ -23,13 +23,16 @@ _FALSE: Final = ("0", "f", "false", "n", "no", "off")
 def sort_options(options: Iterable[str]) -> tuple[list[str], list[str]]:
     """Return the parts of a query that streamfw reads, and the names of those that it ignores. As in redis-py, the
     first value of an option counts."""
-    kept, ignored, seen = list[str](), list[str](), set[str]()
+    kept = list[str]()
+    ignored = list[str]()
+    seen = set[str]()
     for option in options:
         match = _OPTION.fullmatch(option)
         if match is None:
             kept.append(option)
             continue
-        name, value = match[1], unquote(match[2]).lower()
+        name = match[1]
+        value = unquote(match[2]).lower()
         if name in seen or not value:
             continue
         seen.add(name)

@@ -44,7 +44,8 @@ class Sentinels(Guides):
         return socket
 
     async def _ask_one(self, guide: Place) -> Place:
-        s, server = self._settings, f"the sentinel at {shown(guide)}"
+        s = self._settings
+        server = f"the sentinel at {shown(guide)}"
         timeout = s.connect_timeout / len(s.hosts)
         socket = await self._socket_to(guide, timeout, sentinel=True)
         if socket.facts.get(b"mode") != b"sentinel":

@@ -214,9 +214,12 @@ def _in_one_form(url: str) -> tuple[str, str | None, list[str]]:
     if scheme in _UNIX:
         if authority.rpartition("@")[2] not in ("", "localhost") or len(path) < 2 or "%00" in path:
             raise ValueError(f"url: the absolute path of a socket is needed, as in {scheme}:///run/redis.sock?db=0")
-        authority, path, socket = "".join(authority.rpartition("@")[:2]) + "localhost", "", unquote(path)
+        authority = "".join(authority.rpartition("@")[:2]) + "localhost"
+        socket = unquote(path)
+        path = ""
     elif scheme in _SENTINEL and (named := re.fullmatch(r"/(?!\d+/?$)([^/]+)(/.*)?", path)):
-        options, path = [f"master_name={quote(unquote(named[1]))}", *options], named[2] or ""
+        options = [f"master_name={quote(unquote(named[1]))}", *options]
+        path = named[2] or ""
     return f"{scheme}://{authority}{path.removesuffix('/')}?{'&'.join(options)}", socket, ignored
 
 

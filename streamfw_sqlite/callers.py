@@ -77,7 +77,8 @@ class CallerTransaction(SqlCallerUnit):
 
     def __init__(self, using: object, path: str, queues: Queues) -> None:
         super().__init__(using, _DRIVERS)
-        self._path, self._queues = path, queues
+        self._path = path
+        self._queues = queues
 
     def _address(self) -> str:
         return f"SQLite {self._path}"

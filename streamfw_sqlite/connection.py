@@ -61,7 +61,8 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
 
     def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
         super().__init__(SqliteDatabase(settings, self._changed), inserts, settings.lease, POLL, settings.max_body)
-        self._settings, self._decoders = settings, decoders
+        self._settings = settings
+        self._decoders = decoders
         self._reports = ReportFiles(settings.path)
 
     def _changed(self) -> None:

@@ -26,7 +26,8 @@ T = TypeVar("T")
 class SqliteDatabase(Database):
     """See `Database`, and `transaction` for the write lock. `changed`: see `Worker`."""
 
-    dialect, log = SqliteDialect(), logging.getLogger("streamfw.sqlite")
+    dialect = SqliteDialect()
+    log = logging.getLogger("streamfw.sqlite")
 
     def __init__(self, settings: Settings, changed: Callable[[], None]) -> None:
         if sqlite3.sqlite_version_info < (3, 30):  # it has no `nulls last`, and before 3.26 no `table_xinfo`
@@ -35,7 +36,8 @@ class SqliteDatabase(Database):
                 raise BrokerRefused(old)
             self.log.warning("%s, or your own tables may fail, and their rows without a due time come first", old)
         files = Files(settings.path)
-        self._reader, self._writer = Worker(settings, files), Worker(settings, files, changed)
+        self._reader = Worker(settings, files)
+        self._writer = Worker(settings, files, changed)
         self.write_lock = WriteLock(settings, self._writer)
 
     async def read(self, work: Work[T]) -> T:

@@ -29,7 +29,8 @@ class GroupCommit:
     """Runs writes in the order of their arrival. `lock` begins a transaction with the write lock."""
 
     def __init__(self, writer: Worker, lock: Callable[[sqlite3.Connection], None]) -> None:
-        self._writer, self._lock = writer, lock
+        self._writer = writer
+        self._lock = lock
         self._waiting: deque[Work[object]] = deque()
         self._results: deque[object] = deque()  # of committed writes that are not answered yet
         self._alone = 0  # how many of the waiting writes were in a group that failed

@@ -67,9 +67,11 @@ async def _indexes(session: Session, name: str) -> list[Index]:
 
 async def read_layout(session: Session, table: QueueTable) -> OwnLayout:
     """See `ReadLayout`."""
-    dialect, name = SqliteDialect(), table.table.removeprefix("main.")
+    dialect = SqliteDialect()
+    name = table.table.removeprefix("main.")
     with _tried(table, "reading"):
-        declared, indexes = await session.rows(_COLUMNS, [name]), await _indexes(session, name)
+        declared = await session.rows(_COLUMNS, [name])
+        indexes = await _indexes(session, name)
     _refuse(table, [] if declared else ["there is no such table in the file"])
     definitions = await session.rows(_DEFINITIONS, [name])
     created = "".join([sql for kind, _, sql in definitions if kind == "table"])
@@ -93,7 +95,8 @@ async def read_layout(session: Session, table: QueueTable) -> OwnLayout:
 
 async def subscribers_layout(session: Session, subscription: Subscription, decoder: RowBodies | None) -> OwnLayout:
     """See `SqlConnection.layout_of`. The statements of the service are compiled."""
-    table, ordered = subscription.source, subscription.ordered_by is not None
+    table = subscription.source
+    ordered = subscription.ordered_by is not None
     assert isinstance(table, QueueTable)
     layout = await read_layout(session, table)
     # A primary key may be null here unless it says otherwise, and no column can be altered. Claims report such a row.
@@ -125,7 +128,8 @@ async def subscribers_layout(session: Session, subscription: Subscription, decod
 
 def _index(layout: OwnLayout, by_key: bool, ordered: bool = True) -> str:
     """Return the statement for an index. Claims read rows in their order, also with an order by key."""
-    table, roles = layout.table, layout.roles
+    table = layout.table
+    roles = layout.roles
     names = rules.index_columns(table, ordered, () if by_key else [table.status])
     columns = [layout.columns[name].sql for name in names if by_key or not ordered or name != table.key]
     unended = " and ".join([roles[role].unset for role in ("done", "dead") if role in roles])

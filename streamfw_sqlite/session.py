@@ -84,7 +84,8 @@ class _Session:
     """See `Session`. No method suspends. The connection may be the caller's, with its own kind of rows."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection, self._cursor = connection, connection.cursor()
+        self._connection = connection
+        self._cursor = connection.cursor()
         self._cursor.row_factory = None
 
     async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Record]:

@@ -66,11 +66,14 @@ class WriteLock:
     """The write lock within one process. `current`: the transaction whose turn it is."""
 
     def __init__(self, settings: Settings, writer: Worker) -> None:
-        self.settings, self.writer, self.file = settings, writer, os.path.realpath(settings.path)
+        self.settings = settings
+        self.writer = writer
+        self.file = os.path.realpath(settings.path)
         self.current: SqliteTransaction | None = None
         self._lock = asyncio.Lock()
         self._commits = GroupCommit(writer, self.lock)
-        self._since, self._busy = time.time(), 0.0
+        self._since = time.time()
+        self._busy = 0.0
         self.guarded: sqlite3.Connection | None = None  # in a handler
         self._authorized: sqlite3.Connection | None = None
 
@@ -94,7 +97,9 @@ class WriteLock:
         )
         self.note_busy(time.monotonic() - began)
         if int(now := time.time()) != int(self._since):
-            crowded, self._since, self._busy = self._busy > abs(now - self._since) / 2 > _GAP, now, 0.0
+            crowded = self._busy > abs(now - self._since) / 2 > _GAP
+            self._since = now
+            self._busy = 0.0
             if crowded:
                 driver.execute(COMMIT)
                 time.sleep(_GAP)
@@ -138,7 +143,9 @@ class SqliteTransaction:
     """See `OpenTransaction`. `moved` is set when it has begun or ended."""
 
     def __init__(self, write_lock: WriteLock, terms: Terms) -> None:
-        self.write_lock, self._writer, self._lender = write_lock, write_lock.writer, terms.lender
+        self.write_lock = write_lock
+        self._writer = write_lock.writer
+        self._lender = terms.lender
         self.connection: object = HandlerConnection(self)
         self.loan: Loan | None = None
         self.watch = StatementWatch()
@@ -178,13 +185,15 @@ class SqliteTransaction:
         if thread is not None:
             self._aiosqlite = thread
             thread.intercept(self._call_of_aiosqlite)
-        self._active, self._began = True, time.monotonic()
+        self._active = True
+        self._began = time.monotonic()
         self._move()
 
     def _begin(self, first: Work[None] | None, thread: Aiosqlite | None) -> None:
         driver = self._writer.connection
         if self.loan is not None:
-            lent, path = thread.plain if thread else self.loan.driver, self.write_lock.settings.path
+            lent = thread.plain if thread else self.loan.driver
+            path = self.write_lock.settings.path
             if not isinstance(lent, sqlite3.Connection) or not is_file(lent, path):
                 raise BrokerRefused(f"SQLite {path}: the ORM uses another database: give both the same file")
             driver = lent
@@ -270,23 +279,28 @@ class SqliteTransaction:
         await self._in_turn(lambda: self._commit(last))
 
     def _commit(self, last: Work[None] | None) -> None:
-        driver, self.write_lock.guarded = self._open(), None
+        driver = self._open()
+        self.write_lock.guarded = None
         if self.loan is not None:  # it is gone if the driver has begun another transaction
             driver.execute("release streamfw")
         for work in (*self._owed, *filter(None, [last])):
             perform(work, driver)
         self._end(driver, COMMIT)
-        self._driver, self._committed, self._owed = None, True, []
+        self._driver = None
+        self._committed = True
+        self._owed = []
 
     def _roll_back(self) -> None:
-        driver, self.write_lock.guarded = self._driver, None
+        driver = self._driver
+        self.write_lock.guarded = None
         try:
             if driver is not None and self._owed and driver.in_transaction:
                 driver.execute("rollback to streamfw")
                 self._commit(None)
                 driver = None
         finally:
-            self._driver, self._committed = None, False
+            self._driver = None
+            self._committed = False
             if driver is not None:
                 self._end(driver, "rollback")
 

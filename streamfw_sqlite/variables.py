@@ -25,7 +25,8 @@ def within_limit(connection: sqlite3.Connection, sql: str, values: Sequence[obje
     literals = {place: text for place, value in enumerate(values) if (text := _literal(value)) is not None}
     # Short ones first, because statements have a limit on their length too. Floats last: SQLite may round their text.
     chosen = set(sorted(literals, key=lambda place: (type(values[place]) is float, len(literals[place])))[:excess])
-    parts, end = [], 0
+    parts = []
+    end = 0
     for place in sorted(chosen):
         parts += [sql[end : variables[place].start()], f"({literals[place]})"]
         end = variables[place].end()

@@ -29,7 +29,8 @@ class Files:
     """The database and its log, as the first connection has found them. What is written to removed ones is lost."""
 
     def __init__(self, path: str) -> None:
-        self._path, self._inodes = path, dict[str, int]()
+        self._path = path
+        self._inodes = dict[str, int]()
 
     def note(self) -> None:
         """Remember them. The log lasts while a connection that has read is open."""
@@ -50,7 +51,9 @@ class Worker:
     """
 
     def __init__(self, settings: Settings, files: Files, changed: Callable[[], None] | None = None) -> None:
-        self._settings, self._files, self._changed = settings, files, changed
+        self._settings = settings
+        self._files = files
+        self._changed = changed
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._ended: asyncio.Future[None] | None = None
         self._connection: sqlite3.Connection | None = None
@@ -81,7 +84,8 @@ class Worker:
             raise translated(error, self._settings.path) from error
 
     def _serve(self, ended: asyncio.Future[None]) -> None:
-        tell, look_at = ended.get_loop().call_soon_threadsafe, 0.0
+        tell = ended.get_loop().call_soon_threadsafe
+        look_at = 0.0
         with suppress(RuntimeError):  # the event loop was closed
             try:
                 while self._serve_one():

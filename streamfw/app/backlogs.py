@@ -32,7 +32,8 @@ class Backlogs:
     def __init__(
         self, subscribers: Sequence[BuiltSubscriber], connections: Mapping[str, Connection], tasks: Supervisor
     ) -> None:
-        self._subscribers, self._connections = subscribers, connections
+        self._subscribers = subscribers
+        self._connections = connections
         self._starting = LoopCall(self._start)
         self._metrics = Pace(_REST)
         self._states = Pace()  # Readers of the states need only the retries, not the counts.
@@ -83,7 +84,8 @@ class Backlogs:
         return None
 
     async def _measure(self, broker: str) -> None:
-        connection, live = self._connections[broker], self._live(broker)
+        connection = self._connections[broker]
+        live = self._live(broker)
         subscriptions = [one.subscription for one in live if not _measures_itself(one)]
         subscriptions += [one.subscription for one in self._paused(broker)]
         if not self._metrics.is_wanted:

@@ -29,8 +29,10 @@ class Deadline:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._leftover: list[asyncio.Task[object]] = []
         self._of_app: list[threading.Thread] = []  # the threads that outlive the event loop
-        self._begun, self._timer = threading.Lock(), threading.Lock()
-        self._returned, self._exiting = threading.Event(), threading.Event()
+        self._begun = threading.Lock()
+        self._timer = threading.Lock()
+        self._returned = threading.Event()
+        self._exiting = threading.Event()
 
     def begin(self) -> None:
         """Start the time, at the first call. Thread-safe."""

@@ -44,13 +44,15 @@ async def wait_until_empty(built: Built, connection: Callable[[str], Connection]
     """Return when no message of a subscriber that is not paused is due or in work. Waits through an outage, and raises
     any other `BrokerError`."""
     trouble = Trouble(logger, "--until-empty: counting the messages")
-    empty_readings, pause = 0, _SHORTEST
+    empty_readings = 0
+    pause = _SHORTEST
     queues: list[QueueStatus] = []
     while empty_readings < 2:
         await asyncio.sleep(pause)
         busy = [one for one in built.subscribers if not one.paused and _has_work(one)]
         if busy:
-            empty_readings, pause = 0, _SHORTEST
+            empty_readings = 0
+            pause = _SHORTEST
             continue
         try:
             async with asyncio.timeout(_ANSWER):
@@ -59,13 +61,16 @@ async def wait_until_empty(built: Built, connection: Callable[[str], Connection]
             if isinstance(error, BrokerError) and not error.transient:
                 raise
             trouble.failed(error)
-            empty_readings, pause = 0, _LONGEST
+            empty_readings = 0
+            pause = _LONGEST
             continue
         trouble.worked()
         if any(queue.waiting or queue.in_work for queue in queues):
-            empty_readings, pause = 0, min(2 * pause, _LONGEST)
+            empty_readings = 0
+            pause = min(2 * pause, _LONGEST)
         else:
-            empty_readings, pause = empty_readings + 1, _SHORTEST
+            empty_readings = empty_readings + 1
+            pause = _SHORTEST
     delayed = sum(queue.delayed or 0 for queue in queues)
     paused = ", ".join(one.subscription.name for one in built.subscribers if one.paused)
     logger.info("the queues are empty (not due yet: %d; paused: %s): draining", delayed, paused or "none")

@@ -32,7 +32,8 @@ class Handlers:
     """The handlers and routers that are `given` to one app. `frame` creates the app."""
 
     def __init__(self, given: list[Handler | Router], frame: FrameType) -> None:
-        self._given, self._module = given, frame.f_globals.get("__name__", "")
+        self._given = given
+        self._module = frame.f_globals.get("__name__", "")
         # A test creates its app in a function, and rightly gives it only some handlers.
         self._of_program = self._module == "__main__" or frame.f_code.co_name == "<module>"
         _of_apps.add(self)

@@ -22,7 +22,8 @@ async def forwarded(
     is_own: Callable[[int], bool] = lambda place: True,
 ) -> list[PublishError | None]:
     """See `App.forward`. `is_own` tells by place whether a message is this app's. No other goes into its tables."""
-    path, tables = path_of(broker), build().tables
+    path = path_of(broker)
+    tables = build().tables
     if not tables.moved or not messages:
         return await path.forward(messages, ordered)
     # A process that does not know a table, or where it is, has stored its rows for the default broker.

@@ -31,7 +31,8 @@ class LeftBehindSearch:
     """Reads each broker's queues once, and again only while other groups subscribe to the app's names."""
 
     def __init__(self, built: Built, connections: Mapping[str, Connection], tasks: Supervisor) -> None:
-        self._built, self._connections = built, connections
+        self._built = built
+        self._connections = connections
         self._tasks = tasks
 
     def start(self, broker: str) -> None:

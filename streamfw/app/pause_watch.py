@@ -51,7 +51,9 @@ class PauseWatch:
         follow: Callable[[BuiltSubscriber], None],
         is_idle: Callable[[BuiltSubscriber], bool],
     ) -> None:
-        self._connection, self._follow, self._is_idle = connection, follow, is_idle
+        self._connection = connection
+        self._follow = follow
+        self._is_idle = is_idle
         self._keepers: dict[str, _Keeper] = {}
         self._of_broker: dict[str, _Keeper] = {}
         self._paused: set[int] = set()  # by `id`, because subscribers are not hashable

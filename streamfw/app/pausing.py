@@ -72,7 +72,8 @@ async def resume_groups(keeper: Connection, groups: Mapping[GroupPause, Subscrip
 
     Raises `BrokerError`, and `CommandError` if these groups can only be resumed together with others.
     """
-    resumed, refusal = set[str](), None
+    resumed = set[str]()
+    refusal = None
     try:
         resumed = await remove_pauses(keeper, groups)
     except BrokerRefused as error:  # as in `pause_groups`, the pause on the server does without the table
@@ -103,7 +104,8 @@ async def remove_pauses(keeper: Connection, groups: Mapping[GroupPause, Subscrip
 
 
 async def _resume_on_server(keeper: Pausing, subscriptions: Sequence[Subscription]) -> set[str]:
-    name, wanted = subscriptions[0].name, {one.group for one in subscriptions}
+    name = subscriptions[0].name
+    wanted = {one.group for one in subscriptions}
     queues = [one for one in await Administration.of(keeper).queues(subscriptions) if one.name == name and one.group]
     paused = {one.group for one in queues if one.paused}
     for group in sorted(paused & wanted):

@@ -172,11 +172,13 @@ class Once:
     group, within milliseconds."""
 
     def __init__(self) -> None:
-        self._name, self._at = "", 0.0
+        self._name = ""
+        self._at = 0.0
 
     def note(self, name: str) -> None:
         """Note the first signal."""
-        self._name, self._at = name, time.monotonic()
+        self._name = name
+        self._at = time.monotonic()
 
     def repeats(self, name: str) -> bool:
         """Return whether this signal repeats the first one."""
@@ -201,7 +203,8 @@ async def _main(app: RunnableApp, tie: Tie | None, deadline: Deadline, stuck: St
     loop = deadline.loop = asyncio.get_running_loop()
     main = asyncio.current_task()
     assert main is not None
-    started, code = False, 0
+    started = False
+    code = 0
 
     first: Once = Once()
     asked = threading.Lock()  # taken by the first request to stop

@@ -27,7 +27,8 @@ class Restart:
         self.wanted = self.refused = False
         has_source = sys.argv[:1] not in ([], [""], ["-"])  # a program from standard input cannot be read again
         self._in_place = os.name == "posix" and has_source and not supervised
-        self._environ, self._inherited = dict(os.environ), _inheritable()
+        self._environ = dict(os.environ)
+        self._inherited = _inheritable()
         self._directory = None
         with suppress(OSError):  # it was removed
             self._directory = os.getcwd()

@@ -27,7 +27,9 @@ class Signals:
     of the main thread."""
 
     def __init__(self, numbers: Sequence[signal.Signals], arrived: Callable[[str], None]) -> None:
-        self._loop, self._numbers, self._arrived = asyncio.get_running_loop(), numbers, arrived
+        self._loop = asyncio.get_running_loop()
+        self._numbers = numbers
+        self._arrived = arrived
         self._writer: socket.socket | None = None
         self._of_loop = -1
         try:

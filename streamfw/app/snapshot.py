@@ -132,7 +132,8 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
         if one.paused:
             paused = Diagnosis("paused", "it takes no messages until it is resumed")
             if run is not None and one.paused_everywhere:
-                paused, still = _group_is_paused(), msgspec.structs.replace(still, source=run.backlogs.of(one))
+                paused = _group_is_paused()
+                still = msgspec.structs.replace(still, source=run.backlogs.of(one))
             return msgspec.structs.replace(still, health=Health(True, "paused"), diagnosis=paused)
         if run is not None and run.is_aside(one):
             aside = Diagnosis("away", "its broker is out of reach, so other relays have its messages", False)
@@ -142,7 +143,8 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
             return msgspec.structs.replace(still, diagnosis=away)
         return still
     assert pump is not None
-    diagnosis, health = _diagnosis(pump), owner_health(pump.source, pump.source.health)
+    diagnosis = _diagnosis(pump)
+    health = owner_health(pump.source, pump.source.health)
     if one.paused_everywhere and diagnosis.ok:  # its last handlers run
         diagnosis = _group_is_paused()
     counters = Counters.sum((one.earlier, pump.counters))

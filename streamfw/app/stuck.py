@@ -77,7 +77,8 @@ class StuckWatch:
     """Watches the threads of one app's tasks."""
 
     def __init__(self, built: Built, supervised: bool) -> None:
-        self._built, self.restart = built, Restart(supervised)
+        self._built = built
+        self.restart = Restart(supervised)
         self._tasks = [
             (one, kind) for one in built.subscribers for kind in KINDS if kind.includes(one.declaration.handler)
         ]
@@ -110,7 +111,8 @@ class StuckWatch:
             dispatch.end_the_process(code)
 
     def _look(self, drain: Callable[[], None]) -> None:
-        now, before = time.monotonic(), self._overdue_since
+        now = time.monotonic()
+        before = self._overdue_since
         self._overdue_since = {}
         self._delays_stop = False
         for slot, call in self._built.offload.outliving.items():
@@ -125,7 +127,8 @@ class StuckWatch:
                 self._delays_stop = True
             elif now - since >= 2 * GRACE:
                 self._tell_of_stuck(slot, call)
-                self.restart.wanted, dispatch.exit_with = True, self.restart.end
+                self.restart.wanted = True
+                dispatch.exit_with = self.restart.end
                 drain()
                 self._cut_off(kind, call)
             elif (task := TASK_CALLS.get(slot)) is not None:
@@ -207,7 +210,8 @@ class _LeftThread:
     def __init__(self, call: ThreadCall, kind: Tasks, failures: list[Callable[[], None]], expired: bool) -> None:
         self._expired = expired
         self.note = f"Its thread was ended with its process, at:\n{stack_of(call.thread)}"
-        self._kind, self._failures = kind, failures
+        self._kind = kind
+        self._failures = failures
 
     def outcome(self, message: Delivery, usual: Outcome) -> Outcome:
         """Return the usual outcome, but without another attempt before the end of this process."""

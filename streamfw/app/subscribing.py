@@ -153,7 +153,8 @@ class Subscribed:
             raise self._failure
 
     async def _register(self) -> None:
-        owner, choice = self._owner, self._choice
+        owner = self._owner
+        choice = self._choice
         while (earlier := owner.present.get(choice.key)) is not None:
             if earlier._ending is None:
                 raise ValueError(f"{choice.where} is subscribed in this process already: close that subscription first")

@@ -95,7 +95,8 @@ def _mistakes(built: Built, template: BuiltTemplate, values: Mapping[str, str]) 
 
 def _goes_before(other: BuiltTemplate, own: BuiltTemplate) -> bool:
     """Of two templates that can give a name, the longer one has it. Equal templates are two groups of that name."""
-    other_shape, own_shape = shape_of(other.template), shape_of(own.template)
+    other_shape = shape_of(other.template)
+    own_shape = shape_of(own.template)
     return other_shape != own_shape and len(other_shape) >= len(own_shape)
 
 

@@ -72,7 +72,8 @@ def channel_bindings(broker: Broker, name: str, subscribers: Sequence[BuiltSubsc
 
 def receiving(broker: Broker, one: BuiltSubscriber) -> Json:
     """Return the bindings and extensions of a subscriber's operation."""
-    subscription, source = one.subscription, source_of(one)
+    subscription = one.subscription
+    source = source_of(one)
     shared = isinstance(one.declaration.source, Shared)
     if is_broadcast(subscription.name):
         return {"x-streamfw-source": {"type": "Broadcast"}}

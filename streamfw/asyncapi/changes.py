@@ -25,7 +25,8 @@ def breaking_changes(old: object, new: object) -> list[str]:
 
 class _Versions:
     def __init__(self, old: Document, new: Document) -> None:
-        self._old, self._new = old, new
+        self._old = old
+        self._new = new
 
     def changes(self) -> Iterator[str]:
         for (action, broker, name), before in sorted(self._old.places.items()):
@@ -90,7 +91,8 @@ class _Versions:
 
     def _messages(self, old: Sequence[Message], new: Sequence[Message], *, sent: bool) -> Iterator[str]:
         """Yield the problems of each written message with the closest one that is read."""
-        old, new = _as_unions(old), _as_unions(new)
+        old = _as_unions(old)
+        new = _as_unions(new)
         for written in new if sent else old:
             pairs = [(read, written) if sent else (written, read) for read in (old if sent else new)]
             yield from min((self._message(*pair, sent=sent) for pair in pairs), key=len)
@@ -103,7 +105,8 @@ class _Versions:
         found = comparison.problems(headers, new.headers, "headers")
         if not sent and self._new.resolved(new.payload).format == "binary":
             return found  # bytes take every body
-        before, now = old.content_type or self._old.content_type, new.content_type or self._new.content_type
+        before = old.content_type or self._old.content_type
+        now = new.content_type or self._new.content_type
         if before != now:
             found.append(f"the content type is now {now} (before: {before})")
         if old.decoded is not None and new.decoded is not None:

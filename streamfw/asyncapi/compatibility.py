@@ -49,7 +49,8 @@ class Comparison:
         return [f"{path}{within} {text}" for within, text in found]
 
     def _fit(self, writer: Schema, reader: Schema, path: str = "") -> list[_Problem]:
-        writer, reader = self._writing.resolved(writer), self._reading.resolved(reader)
+        writer = self._writing.resolved(writer)
+        reader = self._reading.resolved(reader)
         pair = id(writer), id(reader)
         if pair not in self._known:
             self._known[pair] = []  # where a type contains itself, its other fields decide

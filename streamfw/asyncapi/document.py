@@ -73,7 +73,8 @@ def document_of(app: App, version: str = "1.0.0") -> Json:
 
 class _Writer:
     def __init__(self, app: App) -> None:
-        self._app, self._built = app, app.build()
+        self._app = app
+        self._built = app.build()
         own = [one for one in self._built.declared() if not any(isinstance(m, Relay) for m in one.using.middleware)]
         self._subscribers = sorted(own, key=lambda one: (one.broker, one.subscription.name, one.subscription.group))
         self._servers: dict[str, str] = {}
@@ -163,7 +164,8 @@ class _Writer:
         return {place: kinds or [Any] for place, kinds in found.items()}
 
     def _send(self, broker: str, name: str, kinds: Sequence[object]) -> None:
-        channel, where = self._channel(broker, name), f"the publisher of {name!r}"
+        channel = self._channel(broker, name)
+        where = f"the publisher of {name!r}"
         routes = self._built.publish_paths[broker].routes
         codec = None if routes and _is_row(routes.table_of(name)) else self._codec(broker)
         operation = {"action": "send", **self._on(channel, [self._message(k, codec, where, sent=True) for k in kinds])}
@@ -221,7 +223,8 @@ class _Writer:
         for message in messages:
             name = message["payload"].get("$ref", "message").rpartition("/")[2]
             key = next((key for key, other in known.items() if other == message), None) or free_key(name, known)
-            known[key], keys[key] = message, None
+            known[key] = message
+            keys[key] = None
         return {
             "channel": {"$ref": f"#/channels/{channel}"},
             "messages": [{"$ref": f"#/channels/{channel}/messages/{key}"} for key in keys],

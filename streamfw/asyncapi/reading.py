@@ -183,7 +183,8 @@ class Document:
 
     def _follow(self, start: object) -> None:
         """Resolve every reference once, so that a damaged document is refused even where nothing is compared."""
-        ahead, seen = [start], set[int]()
+        ahead = [start]
+        seen = set[int]()
         while ahead:
             for part in _parts(ahead.pop()):
                 if id(part := self.resolved(part)) not in seen:

@@ -36,7 +36,8 @@ def refine(annotation: object, root: Json) -> None:
     msgspec allows a union one text, one array and one object, or several Structs with tags. So the type and the tag of
     a schema tell which member it describes.
     """
-    ahead, seen = [(info.type_info(annotation), root)], set[tuple[int, int]]()
+    ahead = [(info.type_info(annotation), root)]
+    seen = set[tuple[int, int]]()
     while ahead:
         kind, schema = ahead.pop()
         if (id(kind), id(schema)) in seen:
@@ -72,7 +73,8 @@ def _complete(kind: info.Type, schema: Json) -> None:
 
 def _parts(kind: info.Type, schema: Json) -> list[tuple[info.Type, object]]:
     """Return the types within a type, with their schemas. Nothing if the schema is that of another type."""
-    items, properties = schema.get("prefixItems", []), schema.get("properties", {})
+    items = schema.get("prefixItems", [])
+    properties = schema.get("properties", {})
     if isinstance(kind, info.CollectionType):
         return [(kind.item_type, schema.get("items"))]
     if isinstance(kind, info.DictType):

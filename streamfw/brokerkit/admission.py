@@ -32,7 +32,8 @@ class Admission:
     """
 
     def __init__(self, log: logging.Logger, probe: Callable[[], Awaitable[None]] | None = None) -> None:
-        self._log, self._probe = log, probe
+        self._log = log
+        self._probe = probe
         self._causes: deque[str] = deque(maxlen=_CAUSES)
         self._tasks = Supervisor()
         self._has_worked = False
@@ -53,7 +54,8 @@ class Admission:
         if self.refusal is not None:
             self._log.info("logging in works again")
             self._causes.clear()
-        self._has_worked, self.refusal = True, None
+        self._has_worked = True
+        self.refusal = None
         return connection
 
     def _refused(self, error: BrokerError) -> None:

@@ -17,7 +17,8 @@ class LoopCall:
     """
 
     def __init__(self, function: Callable[[], None]) -> None:
-        self._loop, self._function = asyncio.get_running_loop(), function
+        self._loop = asyncio.get_running_loop()
+        self._function = function
         self._is_pending = False
 
     def request(self) -> None:

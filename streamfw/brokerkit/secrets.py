@@ -45,7 +45,8 @@ class Secret:
         self, password: Password | None = None, file: str | os.PathLike[str] | None = None, *, option: str = "password"
     ) -> None:
         password = secret_text(password)
-        self._password, self._option = password, option
+        self._password = password
+        self._option = option
         self._stuck: set[Future[object]] = set()
         self._file = None if file is None else os.path.abspath(file)
         if password is not None and file is not None:

@@ -34,7 +34,8 @@ class Signal:
 
     def set(self) -> bool:
         """Wake the waiter. Return False if there is none, or if it was cancelled but has not run yet."""
-        waiter, self.waiter = self.waiter, None
+        waiter = self.waiter
+        self.waiter = None
         if waiter is None or waiter.done():
             return False
         waiter.set_result(None)

@@ -27,7 +27,8 @@ def unwrapped(text: str) -> str:
 
 def spelt_for(kind: object, text: str) -> str:
     """Return a choice, a switch or a number in the spelling that msgspec converts to `kind`. Other text stays."""
-    kinds, word = get_args(kind) or (kind,), text.strip(_BLANK).lower()
+    kinds = get_args(kind) or (kind,)
+    word = text.strip(_BLANK).lower()
     if str in kinds:
         return text
     if choices := choices_of(kind):

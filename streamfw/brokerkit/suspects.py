@@ -160,7 +160,9 @@ class Isolator(Generic[D]):
     """
 
     def __init__(self, subscription: _Subscription, evidence: Evidence[D], log: Logger) -> None:
-        self._subscription, self._evidence, self._log = subscription, evidence, log
+        self._subscription = subscription
+        self._evidence = evidence
+        self._log = log
         self.active = False
         self.needs_others = asyncio.Event()  # see `Alone`
         self.watch: asyncio.Task[None] | None = None
@@ -197,8 +199,10 @@ class Isolator(Generic[D]):
 
     async def _clear(self, suspects: Sequence[D], insist: bool) -> bool:
         """Return whether no handler of the app runs. `insist`: wait even for those that have outlasted a wait."""
-        pump, rests = self._subscription.pump, self._evidence.rests
-        solo, end = pump.solo, time.monotonic() + PATIENCE
+        pump = self._subscription.pump
+        rests = self._evidence.rests
+        solo = pump.solo
+        end = time.monotonic() + PATIENCE
 
         def patience() -> float:
             return 0.0 if solo.has_long_runner and not insist else max(0.0, end - time.monotonic())
@@ -207,7 +211,8 @@ class Isolator(Generic[D]):
         await rests(patience(), suspects)  # the other subscribers need not wait for this
         reason = f"message {_ids(suspects)} of {name!r} may have killed its process and must run apart"
         quiet = await solo.enter(pump, patience, reason)
-        self.active, solo.alone = True, self
+        self.active = True
+        solo.alone = self
         quiet = await rests(patience(), suspects) and quiet  # it may have stood aside for another source
         solo.keep_retries_waiting()
         self.needs_others.clear()

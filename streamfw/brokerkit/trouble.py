@@ -17,7 +17,8 @@ class Trouble:
     __slots__ = ("_failures", "_log", "_logged", "_task", "state", "text")
 
     def __init__(self, log: logging.Logger, task: str) -> None:
-        self._log, self._task = log, task
+        self._log = log
+        self._task = task
         self._failures = 0
         self._logged = 0.0
         self.text: str | None = None
@@ -39,4 +40,5 @@ class Trouble:
         """Record a successful try."""
         if self._failures:
             self._log.info("%s works again after %d failures", self._task, self._failures)
-            self._failures, self.text = 0, None
+            self._failures = 0
+            self.text = None

@@ -92,7 +92,8 @@ class Watermark:
 
     def resolve(self, position: int) -> bool:
         """Resolve `position`. Return False if it was not open, because it was settled before or never held."""
-        base, ring = self._base, self._ring
+        base = self._base
+        ring = self._ring
         if self._later:
             base, ring = self._run(position)
         index = position - base
@@ -120,10 +121,12 @@ class Watermark:
 
     def resolve_all(self, positions: list[int]) -> Sequence[int]:
         """Resolve all these positions, much faster than one by one. Return those that were not open."""
-        ring, count = self._ring, len(positions)
+        ring = self._ring
+        count = len(positions)
         if not count or self._later:
             return [position for position in positions if not self.resolve(position)]
-        first, index = positions[0], positions[0] - self._base
+        first = positions[0]
+        index = positions[0] - self._base
         if (
             index >= 0
             and positions[-1] - first == count - 1
@@ -133,7 +136,8 @@ class Watermark:
             ring[index : index + count] = bytes(count)
             self._open -= count
             return ()
-        base, size = self._base, len(ring)
+        base = self._base
+        size = len(ring)
         wrong: list[int] = []
         for position in positions:
             index = position - base

@@ -70,7 +70,9 @@ def broker_of_command(url: str | None) -> Broker:
 def app_of_settings(url: str | None) -> App:
     """Return the app of a command without ``--app``: that of Django's tasks, or one without handlers."""
     app = load_app(TASKS) if url is None and tasks_app() else App()
-    app.settings.subscribers, app.settings.only = {}, None  # they may name the handlers of another app
+    # They may name the handlers of another app.
+    app.settings.subscribers = {}
+    app.settings.only = None
     return app
 
 
@@ -209,7 +211,8 @@ class BrokerKind(Generic[B, C]):
     """Gives the commands of a package its own classes of broker and connection. `example`: a URL, for errors."""
 
     def __init__(self, broker: type[B], connection: type[C], example: str) -> None:
-        self._broker, self._example = broker, example
+        self._broker = broker
+        self._example = example
 
     def places(self, url: str | None, app: str | None) -> list[tuple[B, Place]]:
         """Return the brokers of this kind that ``--broker`` and ``--app`` name. Raises `CommandError` for none."""

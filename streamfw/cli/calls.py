@@ -91,7 +91,8 @@ class Uses:
 
     def of(self, function: str) -> dict[str, str]:
         """Return the features that a function uses, also through those that it calls, each with one place."""
-        reached, found = [function], dict[str, str]()
+        reached = [function]
+        found = dict[str, str]()
         for name in reached:
             found = self._own[name] | found
             reached += sorted(self._called[name] - {"", *reached})

@@ -107,6 +107,7 @@ def join_colons(environ: MutableMapping[str, str]) -> str:
             joined[-1] += word
         else:
             joined.append(word)
-    environ["COMP_WORDS"], environ["COMP_CWORD"] = "\n".join(joined), str(len(joined) - 1)
+    environ["COMP_WORDS"] = "\n".join(joined)
+    environ["COMP_CWORD"] = str(len(joined) - 1)
     before, colon, _ = joined[-1].rpartition(":")
     return before + colon

@@ -35,7 +35,8 @@ class _OfGroup(DeadLetters):
     """Select by the letters' headers."""
 
     def __init__(self, found: DeadLetters, group: str) -> None:
-        self._found, self._group = found, group
+        self._found = found
+        self._group = group
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         return await self._oldest(limit, lambda letter: True)

@@ -34,11 +34,13 @@ async def json_lines(
 
     `longest`: bytes of a line. `advance` is called with each number of bytes read. Raises `BadLine`.
     """
-    number, rest = 0, bytearray()
+    number = 0
+    rest = bytearray()
     async for data in _as_utf8(file, advance):
         *lines, tail = data.split(b"\n")
         if lines:
-            lines[0], rest = bytes(rest) + lines[0], bytearray()
+            lines[0] = bytes(rest) + lines[0]
+            rest = bytearray()
         rest += tail
         if number + len(lines) + 1 < first:
             rest.clear()

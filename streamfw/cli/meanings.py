@@ -109,7 +109,8 @@ def _of_transactions(now: Side, then: Side, transactional: Sequence[str], uses: 
         yield Meaning(
             repeated, "is handled again by a transactional subscriber: add Inbox() to go on skipping it", places
         )
-    before, after = now.database, then.database
+    before = now.database
+    after = then.database
     if before is not None and after is not None and not same_broker(before.address(), after.address()):
         yield Meaning(
             "the app's database",

@@ -34,7 +34,8 @@ def show_moves(here: Built, there: Built | list[Exception], url: str, broker: Br
     app's setting.
     """
     errors = [] if isinstance(there, Built) else there
-    configured, store = store, there.store if isinstance(there, Built) else store
+    configured = store
+    store = there.store if isinstance(there, Built) else store
     subscribers = [one for one in here.declared() if not one.internal]
     uses = Uses(getattr(one.declaration.handler, "__module__", "") for each in subscribers for one in each.handlers)
     now = providers(here.brokers["default"], here.store not in (None, "default")) if "default" in here.brokers else {}
@@ -195,7 +196,8 @@ def _changes(now: Mapping[str, str], then: Mapping[str, str]) -> Changes:
     subjects = [what for what, words in then.items() if now.get(what) != words and not _is_in_doubt(what, now, then)]
     if OVERALL in now or OVERALL in then:
         subjects = list(dict.fromkeys([OVERALL, *subjects]))
-        now, then = {OVERALL: _DECLARED, **now}, {OVERALL: _DECLARED, **then}
+        now = {OVERALL: _DECLARED, **now}
+        then = {OVERALL: _DECLARED, **then}
     if not then["order"].startswith("lost"):  # it keeps the order that it asks for
         subjects = [what for what in subjects if what != "order"]
     return tuple((what, now.get(what, "-"), then[what]) for what in subjects)

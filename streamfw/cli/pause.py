@@ -143,9 +143,11 @@ def _not_subscribed(built: Built, name: str) -> str:
 
 def _of_broker(url: str | None, name: str, group: str | None) -> _Groups:
     """Return the groups that the broker lists at `name`. Without `url`, the store may have that name instead."""
-    brokers, store = {"default": broker_of_command(url)}, None
+    brokers = {"default": broker_of_command(url)}
+    store = None
     if (built := built_with_store(url, None)) is not None:
-        brokers, store = built.brokers, built.store
+        brokers = built.brokers
+        store = built.store
     names: set[str] = set()
     for broker in dict.fromkeys(["default", store if store and url is None else "default"]):
         keeper = _keeper(name, broker, brokers, store)

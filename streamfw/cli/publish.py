@@ -245,7 +245,8 @@ def _size(file: BinaryIO) -> int:
 
 
 def _whole(file: BinaryIO, longest: int) -> bytes:
-    body, size = bytearray(), _size(file)
+    body = bytearray()
+    size = _size(file)
     while max(size, len(body)) <= longest:
         if not (data := file.read(1024 * 1024)):
             return bytes(body)
@@ -260,7 +261,8 @@ async def _publish_lines(
     broker: Broker, waiting: Waiting | None, like: Outgoing, file: BinaryIO, first: int, longest: int
 ) -> None:
     """Publish until a line is bad or refused. Every end says how far it got, so that the user can continue."""
-    accepted, next_line = 0, first
+    accepted = 0
+    next_line = first
     bar = Progress(console=console(stderr=True), transient=True, redirect_stdout=False, disable=not sys.stderr.isatty())
     task = bar.add_task("Publishing", total=_size(file) or None)
     async with _connected(broker, waiting) as send:

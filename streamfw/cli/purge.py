@@ -48,7 +48,8 @@ def purge(
     if not yes:
         waiting = on_broker(queue.broker, queue.count)
         queue.confirm("every message" if waiting is None else f"the {counted(waiting, 'message')}", json)
-    subscription, built = queue.subscription, queue.built
+    subscription = queue.subscription
+    built = queue.built
     removed = on_broker(queue.broker, lambda opened: discarding.purge(opened, subscription, built=built, force=force))
     if json:
         return say_json(removed)
@@ -78,7 +79,8 @@ def discard(
     queue.refuse(one=True, dead_letter=dead_letter)
     if not yes and not dead_letter:
         queue.confirm(f"message {id}", json)
-    subscription, built = queue.subscription, queue.built
+    subscription = queue.subscription
+    built = queue.built
     removed = on_broker(
         queue.broker,
         lambda opened: discarding.discard(opened, subscription, id, dead_letter=dead_letter, built=built, force=force),
@@ -156,7 +158,8 @@ class _Queue:
 
     async def count(self, connection: Connection) -> int | None:
         """Return the number of messages that no process has, if the broker knows it."""
-        admin, subscription = Administration.of(connection), self.subscription
+        admin = Administration.of(connection)
+        subscription = self.subscription
         try:
             queues = await admin.queues([subscription])
         except Unsupported:

@@ -188,7 +188,8 @@ def _is_log(built: Built, subscription: Subscription) -> bool:
 
 async def _in_outbox(built: Built, store: Connection) -> list[Remaining]:
     """Return the rows that a relay may be sending to the broker. Delayed ones follow the app by an alias."""
-    common, origin = queue_of("default"), built.publish_paths["default"].origin
+    common = queue_of("default")
+    origin = built.publish_paths["default"].origin
     own = common if origin is None else queue_to(common, origin)
     queues: Sequence[QueueStatus] = await Administration.of(store).queues()
     due = [msgspec.structs.replace(one, delayed=0) for one in queues if one.name == common or one.name.startswith(own)]

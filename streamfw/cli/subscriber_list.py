@@ -32,7 +32,8 @@ def show_subscribers(target: str, built: Built) -> None:
 
 
 def _cells(one: BuiltSubscriber) -> tuple[str, ...]:
-    declaration, subscription = one.declaration, one.subscription
+    declaration = one.declaration
+    subscription = one.subscription
     return (
         handler_of(one),
         source_of(one),

@@ -231,7 +231,8 @@ class _Encoders(dict[type, Callable[[Any], bytes]]):
     """The encoder per class, chosen for its first value."""
 
     def __init__(self, encode: Callable[[Any], bytes], by_pydantic: Callable[[type], Callable[[Any], bytes]]) -> None:
-        self._encode, self._by_pydantic = encode, by_pydantic
+        self._encode = encode
+        self._by_pydantic = by_pydantic
 
     def __missing__(self, kind: type) -> Callable[[Any], bytes]:
         encode: Callable[[Any], bytes]

@@ -132,7 +132,8 @@ def is_mark(part: Any) -> bool:
 def _parts(annotation: Any) -> Iterator[Any]:
     """Return the classes in an annotation and the metadata of every `Annotated`, including the fields of its
     classes."""
-    ahead, seen = [annotation], set[int]()
+    ahead = [annotation]
+    seen = set[int]()
     while ahead:
         part = ahead.pop()
         if id(part) in seen:
@@ -289,7 +290,8 @@ def complaint(error: Exception) -> str:
 def dump_json(kind: type) -> Callable[[Any], bytes]:
     """Return a function that encodes values of this class as JSON, by alias. It raises `ValueError` with the field's
     name for values without JSON: bytes that are not UTF-8, and secrets, which pydantic would write as asterisks."""
-    theirs, mask = adapter(kind), f'"{_MASK}"'.encode()
+    theirs = adapter(kind)
+    mask = f'"{_MASK}"'.encode()
 
     def dump(value: Any) -> bytes:
         try:

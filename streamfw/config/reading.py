@@ -63,7 +63,8 @@ def use_defaults(tree: Mapping[str, Any], origin: str) -> None:
     global _defaults, _defaults_origin
     if not isinstance(tree, Mapping):
         raise ConfigError(origin, f"is a dict with the keys of streamfw.toml, not {type(tree).__name__}")
-    _defaults, _defaults_origin = dict(tree), origin
+    _defaults = dict(tree)
+    _defaults_origin = origin
 
 
 def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
@@ -120,7 +121,8 @@ def read_options(
     A Struct in `kinds` is a table. Each of `brokers` is a URL, or a table with one, and is returned as a table. All
     variables in `environ` override the file. Raises `ConfigError` if it is unreadable.
     """
-    reading, options = _Reading(), {}
+    reading = _Reading()
+    options = {}
     tree = reading.tree = read_toml(path, required=True)
     urls = {f"{PREFIX}{name.upper()}": name for name in brokers}
     for name in urls.values():

@@ -314,7 +314,8 @@ class Slot:
 
     def end_waiting(self) -> None:
         """Raise `NotYet` if it has waited too long. Only the first call counts, because later ones may clean up."""
-        too_long, self.deadline = self.waited_too_long(), 0.0
+        too_long = self.waited_too_long()
+        self.deadline = 0.0
         if too_long:
             raise NotYet(0.0)
 

@@ -70,7 +70,8 @@ class Solo:
         """
         await self._lock.acquire()
         self._free.clear()
-        self.owner, self.reason = pump, reason or "a message that may have killed its process runs apart"
+        self.owner = pump
+        self.reason = reason or "a message that may have killed its process runs apart"
         try:
             others = [member for member in self._members if member is not pump]
             self.keep_retries_waiting()

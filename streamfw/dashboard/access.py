@@ -51,7 +51,9 @@ class Access:
     def __init__(self, token: str | None, remote: bool) -> None:
         if remote and not token:
             raise ConfigError("http_token", "a dashboard for other machines needs a token: set STREAMFW_HTTP_TOKEN")
-        self._token, self.remote, self.has_token = token or "", remote, bool(token)
+        self._token = token or ""
+        self.remote = remote
+        self.has_token = bool(token)
         self._first_expiry = int(time.time()) + SESSION
         self._ended: dict[str, int] = {}
 
@@ -123,5 +125,6 @@ class Access:
         return request.cookies.get(self.cookie_name(request), "")
 
     def _signed(self, purpose: str, text: str) -> str:
-        key, message = self._token.encode(errors="replace"), f"{purpose} {text}".encode(errors="replace")
+        key = self._token.encode(errors="replace")
+        message = f"{purpose} {text}".encode(errors="replace")
         return hmac.new(key, message, "sha256").hexdigest()

@@ -88,9 +88,12 @@ class Dashboard:
                 raise ConfigError(option, f"{seconds!r}: a positive number of seconds is needed")
         if not _PATH.fullmatch(path):
             raise ConfigError("path", f"{path!r}: a path of letters, digits and -._~ is needed, as in /queues")
-        self._record, self._path = record, path.rstrip("/")
+        self._record = record
+        self._path = path.rstrip("/")
         of_app = target.settings.http_token if isinstance(target, App) else None
-        self._target, self._late, self._interval = target, late, interval
+        self._target = target
+        self._late = late
+        self._interval = interval
         self._access = Access(token or of_app, remote)
         addresses = [processes] if isinstance(processes, str) else processes
         self._endpoints: list[Endpoint] = [Port(address, of_app or token) for address in addresses]
@@ -182,7 +185,8 @@ class Dashboard:
         return response
 
     def _set_cookie(self, request: Request, response: Response, value: str, seconds: int) -> None:
-        name, root = self._access.cookie_name(request), self._site.root_of(request)
+        name = self._access.cookie_name(request)
+        root = self._site.root_of(request)
         secure = "https" in (request.scope["scheme"], request.headers.get("x-forwarded-proto"))
         path = None if root == "." else f"{root}/"  # without a path, the browser takes that of the form
         response.set_cookie(name, value, seconds, path=path, secure=secure, httponly=True, samesite="lax")

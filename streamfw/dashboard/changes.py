@@ -31,7 +31,8 @@ Change: TypeAlias = Callable[[Site, Request, QueryParams], Awaitable[Response]]
 
 
 async def _change_letters(site: Site, request: Request, form: QueryParams, *, purge: bool) -> Response:
-    broker, key = site.broker(form), site.key(form)
+    broker = site.broker(form)
+    key = site.key(form)
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     try:
@@ -52,7 +53,9 @@ async def _change_letters(site: Site, request: Request, form: QueryParams, *, pu
 
 
 async def _retry_now(site: Site, request: Request, form: QueryParams) -> Response:
-    broker, key, message_id = site.broker(form), site.key(form), form.get("id", "")
+    broker = site.broker(form)
+    key = site.key(form)
+    message_id = form.get("id", "")
     async with asking(broker) as connection:
         done = await Retrying.of(connection).retry_now(broker.subscription_of(key), [message_id])
     if not done:
@@ -64,7 +67,8 @@ async def _retry_now(site: Site, request: Request, form: QueryParams) -> Respons
 
 
 async def _cancel_job(site: Site, request: Request, form: QueryParams) -> Response:
-    store, id = site.job_store(), form.get("id", "")
+    store = site.job_store()
+    id = form.get("id", "")
     async with asking(store) as connection:
         cancelled = await Ledger.of(connection).cancel(id)
     if not cancelled:

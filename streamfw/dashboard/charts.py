@@ -55,7 +55,8 @@ def chart(every: Sequence[Series], now: float, most: int = 150, seconds: float |
             points = [(100 - (now - at) / seconds * 100, 100 - value / top * 100) for at, value in series[begin:end]]
             points.insert(0, (points[0][0] - 1, points[0][1]))  # a single reading is visible too
             part = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
-            path, area = path + part, f"{area}{part}V100H{points[0][0]:.1f}Z"
+            path = path + part
+            area = f"{area}{part}V100H{points[0][0]:.1f}Z"
         lines.append(Line(path, area, series))
     return Chart(lines, top, seconds)
 
@@ -101,7 +102,8 @@ def _sums(queues: tuple[Queue, ...], read_at: frozenset[float]) -> tuple[Series,
             count, longest = readings.get((at, queue.key.broker), (0, None))
             readings[at, queue.key.broker] = count + (waiting or 0), max(oldest or 0.0, longest) if longest else oldest
     last: dict[str, tuple[int, float | None]] = {}
-    counts, ages = list[tuple[float, float]](), list[tuple[float, float]]()
+    counts = list[tuple[float, float]]()
+    ages = list[tuple[float, float]]()
     for at, broker in sorted(readings):
         last[broker] = readings[at, broker]
         counts.append((at, sum(count for count, _ in last.values())))
@@ -118,7 +120,8 @@ def flow_series(flow: Flow) -> tuple[Series, Series]:
 @lru_cache(maxsize=256)
 def _rates(flow: Flow, read_at: float) -> tuple[Series, Series]:
     steps = list(flow.history)
-    handled, failed = list[tuple[float, float]](), list[tuple[float, float]]()
+    handled = list[tuple[float, float]]()
+    failed = list[tuple[float, float]]()
     for end, step in enumerate(steps, 1):
         some = steps[max(0, end - _SMOOTH) : end] if step.seconds < _SHORTEST else [step]
         seconds = sum(one.seconds for one in some)

@@ -40,7 +40,8 @@ async def message(site: Site, request: Request) -> Response:
     """The confirmation: the message, its broker, and what can be done with it."""
     query = request.query_params
     broker, queue = await _queue_of(site, query)
-    subscription, id = _subscription(broker, queue.key), query.get("id", "")
+    subscription = _subscription(broker, queue.key)
+    id = query.get("id", "")
     flows = [flow for one, flow in site.processes.rates.flows.items() if one.queue == queue.key]
     retry = next((one for one in retries_of(queue, flows) if one.message_id == id), None)
     async with asking(broker) as connection:
@@ -59,8 +60,11 @@ async def discard_message(site: Site, request: Request, form: QueryParams, *, de
     broker, queue = await _queue_of(site, form)
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
-    key, id, force = queue.key, form.get("id", ""), "force" in form
-    subscription, app = _subscription(broker, key), site.service.app
+    key = queue.key
+    id = form.get("id", "")
+    force = "force" in form
+    subscription = _subscription(broker, key)
+    app = site.service.app
     built = None if app is None else app.build()
     try:
         async with asking(broker) as connection:
@@ -82,7 +86,8 @@ async def discard_message(site: Site, request: Request, form: QueryParams, *, de
 
 async def _queue_of(site: Site, values: Mapping[str, str]) -> tuple[BrokerWatcher, Queue]:
     """Refuses the queues that the dashboard does not show, or in which it discards nothing."""
-    broker, key = site.broker(values), site.key(values)
+    broker = site.broker(values)
+    key = site.key(values)
     broker.want()
     await broker.ready(ANSWER_TIME)
     if key not in broker.queues:

@@ -11,7 +11,9 @@ from .service import Publication, QueueKey, Service, Subscriber
 
 __all__ = ["Drawing", "drawing_of"]
 
-_WIDTH, _HEIGHT, _ROW = 250, 48, 60
+_WIDTH = 250
+_HEIGHT = 48
+_ROW = 60
 _COLUMNS: Final = (2, 385, 768)
 _HEAD: Final = 36  # room for a broker's address
 
@@ -105,9 +107,12 @@ def _publishers(publications: Sequence[Publication], names: Mapping[tuple[str, s
 def _names(
     brokers: Sequence[BrokerWatcher], at_name: Mapping[tuple[str, str], Sequence[QueueKey]]
 ) -> tuple[list[Frame], dict[tuple[str, str], Box]]:
-    frames, names, y = list[Frame](), dict[tuple[str, str], Box](), 32
+    frames = list[Frame]()
+    names = dict[tuple[str, str], Box]()
+    y = 32
     for broker in brokers:
-        top, y = y, y + _HEAD
+        top = y
+        y = y + _HEAD
         for (at, name), keys in at_name.items():
             if at == broker.name:
                 names[at, name] = Box(_COLUMNS[1], y, name, keys)
@@ -118,6 +123,9 @@ def _names(
 
 
 def _arrow(start: Box, end: Box) -> str:
-    x1, y1, x2, y2 = start.x + _WIDTH, start.y + _HEIGHT // 2, end.x - 2, end.y + _HEIGHT // 2
+    x1 = start.x + _WIDTH
+    y1 = start.y + _HEIGHT // 2
+    x2 = end.x - 2
+    y2 = end.y + _HEIGHT // 2
     middle = (x1 + x2) // 2
     return f"M{x1} {y1}C{middle} {y1} {middle} {y2} {x2} {y2}"

@@ -115,7 +115,9 @@ async def requeue_all(found: DeadLetters) -> Changed:
 
 async def change(found: DeadLetters, shown: Sequence[str], purge: bool) -> Changed:
     """Requeue or purge the letters with these fingerprints. Raises `BrokerError` and `CommandError`."""
-    left, mine, foreign = Counter(shown), Counter[str](), set[str]()
+    left = Counter(shown)
+    mine = Counter[str]()
+    foreign = set[str]()
     letters = await _all(found)
     for letter, mark in zip(letters, await asyncio.to_thread(list, map(fingerprint, letters)), strict=True):
         if is_dead_letter(letter) and left[mark] > 0:

@@ -50,7 +50,8 @@ async def dead_letters(
     site: Site, values: Mapping[str, str], patience: float | None = ANSWER_TIME, requeues: bool = False
 ) -> AsyncIterator[DeadLetters]:
     """Yield the dead letters that a query or a form names. Refuses other queues, which must not be emptied here."""
-    broker, name = site.broker(values), values.get("name", "")
+    broker = site.broker(values)
+    name = values.get("name", "")
     subscriptions = broker.place.subscriptions
     shown = name.isprintable() if site.service.app is None else any(one.name == name for one in subscriptions)
     if not any(one.dead_letter == name for one in subscriptions) and not (shown and name.endswith(".dead")):
@@ -89,7 +90,8 @@ def _dead(site: Site) -> list[Queue]:
 
 async def queue(site: Site, request: Request) -> Response:
     """One queue."""
-    broker, key = site.broker(request.query_params), site.key(request.query_params)
+    broker = site.broker(request.query_params)
+    key = site.key(request.query_params)
     if key not in broker.queues and broker.read_at is not None:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}. It may have been removed.")
     flows = {one: flow for one, flow in site.processes.rates.flows.items() if one.queue == key}
@@ -105,7 +107,8 @@ async def queue(site: Site, request: Request) -> Response:
 
 async def waiting(site: Site, request: Request) -> Response:
     """The first waiting messages of a queue, unless looking at them changes them."""
-    broker, key = site.broker(request.query_params), site.key(request.query_params)
+    broker = site.broker(request.query_params)
+    key = site.key(request.query_params)
     await broker.ready(ANSWER_TIME)
     if key not in broker.queues:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
@@ -118,7 +121,8 @@ async def waiting(site: Site, request: Request) -> Response:
 
 async def history(site: Site, request: Request) -> Response:
     """The finished messages of a name, by their id or key."""
-    broker, key = site.broker(request.query_params), site.key(request.query_params)
+    broker = site.broker(request.query_params)
+    key = site.key(request.query_params)
     message_id, message_key = (request.query_params.get(name) or None for name in ("id", "key"))
     async with asking(broker) as connection:
         found = await MessageHistory.of(connection).history(key.name, message_id=message_id, key=message_key)
@@ -159,7 +163,8 @@ async def letters(site: Site, request: Request) -> Response:
     # In a thread, because the app may run in this event loop.
     found = await asyncio.to_thread(chosen_by, read, query)
     groups = await asyncio.to_thread(by_error, found)
-    pages, wanted = max(1, math.ceil(len(found) / _LETTERS)), query.get("page", "")[:9]
+    pages = max(1, math.ceil(len(found) / _LETTERS))
+    wanted = query.get("page", "")[:9]
     number = min(max(1, int(wanted)), pages) if wanted.isdecimal() else 1
     values = {"groups": groups, "count": len(found), "read": len(read), "more": more, "number": number, "pages": pages}
     values |= {
@@ -172,7 +177,8 @@ async def letters(site: Site, request: Request) -> Response:
 
 async def letter(site: Site, request: Request) -> Response:
     """One dead letter with its headers and body: that with a fingerprint, or that of a job."""
-    query, record = request.query_params, None
+    query = request.query_params
+    record = None
     id_key = query.get("id")
     if "job" in query:
         async with asking(site.job_store()) as connection:
@@ -190,7 +196,8 @@ async def letter(site: Site, request: Request) -> Response:
         raise HTTPException(404, f"This letter is not among the oldest {MOST:,}. Look with `streamfw dlq show --id`.")
     if found is None:
         raise HTTPException(404, "This letter is no longer there. It was requeued or purged.")
-    broker, key = site.broker(request.query_params), site.key(request.query_params)
+    broker = site.broker(request.query_params)
+    key = site.key(request.query_params)
     return site.page(request, "letter", key=key, letter=found, history=broker.place.broker.offers(MessageHistory))
 
 

@@ -41,7 +41,8 @@ async def set_paused(site: Site, request: Request, form: QueryParams, *, paused:
         await _set_subscriber(site, handler, paused)
         await site.look(AFTER_CHANGE)
         return site.redirect(request, "subscribers")
-    broker, key = site.broker(form), site.key(form)
+    broker = site.broker(form)
+    key = site.key(form)
     if not key.group or (broker.read_at is not None and key not in broker.queues):
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
     if keeper_of(site, key) is None:
@@ -83,7 +84,8 @@ async def _set_groups(site: Site, keys: Sequence[QueueKey], paused: bool) -> boo
     """Pause or resume groups that have a keeper. Return False if there was no pause to end."""
     has_changed = paused
     for key in keys:
-        broker, keeper = site.broker({"broker": key.broker}), keeper_of(site, key)
+        broker = site.broker({"broker": key.broker})
+        keeper = keeper_of(site, key)
         assert keeper is not None
         subscription = broker.subscription_of(key)
         groups = {pausing.pause_of(subscription, broker.name, broker.place.broker): subscription}

@@ -58,8 +58,10 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
     found = {}
     for queue in _queues(brokers):
         if queue.key.group:
-            more, left_behind = len(queue.retries) >= RETRIES, bool(queue.depth.left_behind_by)
-            of_processes, of_claims = reported.get(queue.key, ()), queue.behind_keys.diagnosis
+            more = len(queue.retries) >= RETRIES
+            left_behind = bool(queue.depth.left_behind_by)
+            of_processes = reported.get(queue.key, ())
+            of_claims = queue.behind_keys.diagnosis
             is_silent = any(process.was_last_reader(queue.depth, queue.key.broker) for process in processes.silent)
             found[queue.key] = of_group(
                 queue.depth,
@@ -171,7 +173,8 @@ def _of_transition(endpoint: str, report: Report, has_ready_process: bool, in_ou
 
 def _of_its_brokers(report: Report, brokers: Sequence[BrokerWatcher]) -> Iterator[Problem]:
     """Yield one problem for each server to which a process cannot publish."""
-    watchers, named = {one.name: one for one in brokers}, list[BrokerWatcher]()
+    watchers = {one.name: one for one in brokers}
+    named = list[BrokerWatcher]()
     for name, part in report.health.brokers.items():
         watcher = watchers.get(name)
         if part.ok or (watcher is not None and any(_is_one_server(watcher, other) for other in named)):
@@ -182,7 +185,8 @@ def _of_its_brokers(report: Report, brokers: Sequence[BrokerWatcher]) -> Iterato
 
 
 def _of_process(endpoint: str, report: Report, in_outage: bool, shown_at_queues: str) -> Iterator[Problem]:
-    health, process = report.health, f"process {report.pid} ({endpoint})"
+    health = report.health
+    process = f"process {report.pid} ({endpoint})"
     if not report.responds:
         yield Problem(True, f"The event loop of {process} is blocked", "A handler may be blocking it.", "subscribers")
     if health.error:
@@ -221,7 +225,8 @@ def _of_queues(
     with_topics = {one.name for one in brokers if keeps_topics(one.place.broker)}
     slow = {subscriber.queue: (subscriber, flow) for subscriber, flow in flows.items() if flow.longest > late}
     for queue in queues:
-        depth, key = queue.depth, queue.key
+        depth = queue.depth
+        key = queue.key
         finding: Finding | None = None
         if depth.dead_letters:
             if depth.waiting:
@@ -241,7 +246,8 @@ def _of_queues(
 
 def _with_trend(queue: Queue, diagnosis: Diagnosis, finding: Finding | None) -> Finding | None:
     """Add what the readings of the last minute show."""
-    depth, trend = queue.depth, queue.trend or 0.0
+    depth = queue.depth
+    trend = queue.trend or 0.0
     if finding is None and depth.oldest is None and _never_falls(queue):
         reason = f"{counted(depth.backlog or 0, 'message')} waiting. {why_behind(depth, diagnosis)}"
         return Finding("growing", f"{depth.name} ({depth.group}) is growing", reason)
@@ -265,7 +271,8 @@ def _never_falls(queue: Queue) -> bool:
 
 
 def _of_subscriber(subscriber: Subscriber, flow: Flow, of_queue: Diagnosis | None) -> Iterator[Problem]:
-    handler, recent = subscriber.handler, flow.recent
+    handler = subscriber.handler
+    recent = flow.recent
     if flow.paused and (of_queue is None or of_queue.state != "paused"):
         reason = f"It takes no messages in {flow.paused} of {len(flow.now)} processes."
         yield Problem(False, f"Subscriber {handler} is paused", reason, "subscribers")

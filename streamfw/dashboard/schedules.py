@@ -93,9 +93,11 @@ async def run(site: Site, request: Request) -> Response:
 
 async def fire(site: Site, request: Request, form: QueryParams) -> Response:
     """Do what `App.fire` does, on the dashboard's own connections: the app may run in another event loop."""
-    one, app = _named(site, form), site.service.app
+    one = _named(site, form)
+    app = site.service.app
     assert app is not None
-    broker, keeper = site.broker({"broker": one.broker}), keeper_of_firings(app.build().components, one.name)
+    broker = site.broker({"broker": one.broker})
+    keeper = keeper_of_firings(app.build().components, one.name)
     if form.get("url") != broker.url:
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     async with asking(broker) as connection:
@@ -111,7 +113,8 @@ async def fire(site: Site, request: Request, form: QueryParams) -> Response:
 
 
 def _named(site: Site, values: QueryParams) -> Scheduled:
-    name, app = values.get("name", ""), site.service.app
+    name = values.get("name", "")
+    app = site.service.app
     for one in () if app is None else app.build().schedules:
         if (one.broker, one.name) == (values.get("broker", one.broker), name):
             return one

@@ -41,10 +41,12 @@ logger = logging.getLogger("streamfw")
 
 async def selected(site: Site, request: Request) -> Response:
     """The selected jobs, and which of them the action leaves out."""
-    action, keys = request.query_params.get("do"), _bounded(request.query_params.getlist("id"))
+    action = request.query_params.get("do")
+    keys = _bounded(request.query_params.getlist("id"))
     if action not in ("retry", "cancel"):
         raise HTTPException(400, "Jobs can be retried or cancelled: choose do=retry or do=cancel.")
-    store, retry = site.job_store(), action == "retry"
+    store = site.job_store()
+    retry = action == "retry"
     async with asking(store) as connection:
         found = await read_jobs(connection, keys)
         tasks = await tasks_of(JobStore.of(connection).jobs(), [record for record, _ in found])
@@ -58,7 +60,8 @@ async def selected(site: Site, request: Request) -> Response:
 
 async def change_selected(site: Site, request: Request, form: QueryParams, *, retry: bool) -> Response:
     """Make the confirmed change."""
-    store, marks = site.job_store(), _bounded(form.get("shown", "").splitlines())
+    store = site.job_store()
+    marks = _bounded(form.get("shown", "").splitlines())
     if form.get("url") != store.url:
         raise HTTPException(409, f"The confirmation named another store than {store.url}. Nothing was changed.")
     keys = list(dict.fromkeys(mark.partition(" ")[2] for mark in marks))
@@ -71,7 +74,8 @@ async def change_selected(site: Site, request: Request, form: QueryParams, *, re
             left |= await _retry(site, connection, affected)
         else:
             left |= await cancel_jobs(connection, [record.key for record, _ in affected])
-    done, verb = [key for key in keys if key not in left], "retried" if retry else "cancelled"
+    done = [key for key in keys if key not in left]
+    verb = "retried" if retry else "cancelled"
     for key in done:
         logger.info("dashboard: job %r on %s was %s", key, store.url, verb)
     return site.page(request, "selected_changed", store=store, done=done, left=left, verb=verb)
@@ -122,7 +126,8 @@ async def _retry(site: Site, store: Connection, jobs: Sequence[tuple[JobRecord, 
             by_place[place, record.is_letter].append(record)
     left: dict[str, str] = {}
     for (place, are_letters), records in by_place.items():
-        broker, keys = site.broker({"broker": place.broker}), [one.key for one in records]
+        broker = site.broker({"broker": place.broker})
+        keys = [one.key for one in records]
         try:
             async with visit(broker) as connection:
                 if are_letters:

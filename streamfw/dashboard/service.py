@@ -68,7 +68,8 @@ def service_of(target: App | Broker) -> Service:
     if isinstance(target, Broker):
         jobs = "default" if target.offers(JobStore) else None
         return Service(None, target.describe().partition(":")[0], [Place(target)], jobs=jobs)
-    built, name = target.build(), target.settings.name
+    built = target.build()
+    name = target.settings.name
     subscribers = [_subscriber(one) for one in built.fixed()]
     publications = _all_publications(built, name)
     jobs = store_of(built.components)

@@ -40,7 +40,10 @@ class Site:
     def __init__(
         self, service: Service, access: Access, endpoints: Sequence[Endpoint], late: float, interval: float
     ) -> None:
-        self.service, self.access, self.late, self.interval = service, access, late, interval
+        self.service = service
+        self.access = access
+        self.late = late
+        self.interval = interval
         self.processes = ProcessWatcher(endpoints, interval)
         self.brokers = [BrokerWatcher(service, place, interval, self.processes) for place in service.places]
         self.watchers = (*self.brokers, self.processes)

@@ -39,12 +39,15 @@ class Watcher(ABC):
 
     def __init__(self, interval: float) -> None:
         self.interval = interval
-        self.records, self.began = False, 0.0
+        self.records = False
+        self.began = 0.0
         # The shortest of three readings counts, because one that has waited for a lock must not stop the charts.
         self._pace = Pace(REST, compared=3, longest_at_first=_AT_FIRST, warm_up=_WARM_UP)
         self._task: asyncio.Task[None] | None = None
         self._tasks = Supervisor()
-        self._hurry, self._has_read, self._wake = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._hurry = asyncio.Event()
+        self._has_read = asyncio.Event()
+        self._wake = asyncio.Event()
 
     @abstractmethod
     async def _run(self) -> None:
@@ -63,7 +66,9 @@ class Watcher(ABC):
     def start(self) -> None:
         """Start reading, or continue."""
         if self._task is None or self._task.done():
-            self._hurry, self._has_read, self._wake = asyncio.Event(), asyncio.Event(), asyncio.Event()
+            self._hurry = asyncio.Event()
+            self._has_read = asyncio.Event()
+            self._wake = asyncio.Event()
             self.began = time.time()
             self._task = contextvars.Context().run(self._tasks.spawn, "reading for the dashboard", self._run())
 

@@ -65,7 +65,8 @@ _PART: Final = r'"(?:[^"]|"")+"|[^".]+'
 def kind_in(schema: Mapping[str, Any]) -> Kind:
     """Return the type that the schema of a column names."""
     schema = schema.get("items") or schema
-    name, parameters = str(schema.get("name")).rpartition(".")[2], schema.get("parameters") or {}
+    name = str(schema.get("name")).rpartition(".")[2]
+    parameters = schema.get("parameters") or {}
     if "scale" in parameters:
         return Kind("numeric", _digits(int(parameters["scale"])))
     if name == "Bits":
@@ -84,7 +85,10 @@ def _declared_kind(column: str, sql: str) -> Kind:
     found = _TYPE.fullmatch(" ".join(str(sql).lower().split()))
     if found is None or found[1] not in _TYPES:
         raise ValueError(f"columns={{{column!r}: {sql!r}}}: a type of Postgres is needed{near(str(sql), _TYPES)}")
-    name, size, scale, zone = _SYNONYMS.get(found[1], found[1]), found[2], found[3], found[4]
+    name = _SYNONYMS.get(found[1], found[1])
+    size = found[2]
+    scale = found[3]
+    zone = found[4]
     if name.startswith("time"):
         digits = int(size or 6)
         return Kind(name + "tz" * (zone == "with"), 3 if digits <= 3 else 6 if digits <= 6 else 9)
@@ -111,7 +115,8 @@ class Declared:
                 )
             if column in self.kinds:
                 raise ValueError(f"columns=: {column!r} is declared twice")
-            self._table, self.kinds[column] = max(self._table, table, key=len), _declared_kind(name, sql)
+            self._table = max(self._table, table, key=len)
+            self.kinds[column] = _declared_kind(name, sql)
 
     def _is_table(self, table: list[str]) -> bool:
         return all(ours == theirs for ours, theirs in zip(self._table[::-1], table[::-1], strict=False))

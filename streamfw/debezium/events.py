@@ -65,7 +65,8 @@ class DebeziumEnvelope(JsonCodec):
     def __init__(self, *, columns: Mapping[str, str] | None = None, replica_identity: Identity | None = None) -> None:
         if replica_identity not in (None, "default", "full"):
             raise ValueError(f"replica_identity={replica_identity!r}: 'default' or 'full' is needed")
-        self._declared, self._identity = Declared(columns or {}), replica_identity
+        self._declared = Declared(columns or {})
+        self._identity = replica_identity
 
     def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
         """See `Codec.decoder`."""
@@ -120,7 +121,10 @@ class _Table:
     def __init__(
         self, row: RowType, declared: Declared, identity: Identity | None, namespace: str, table: str, schema: bytes
     ) -> None:
-        self._row, self._declared, self._identity, self._place = row, declared, identity, (namespace, table)
+        self._row = row
+        self._declared = declared
+        self._identity = identity
+        self._place = (namespace, table)
         self._name = table if namespace == "public" else f"{namespace}.{table}"
         parts = (msgspec.json.decode(schema) or {}).get("fields", ())
         fields = [one for part in parts if part.get("field") == "after" for one in part["fields"]]
@@ -142,7 +146,9 @@ class _Table:
         return self._built(event["after"])
 
     def change(self, event: _Values, message_key: str | None) -> Change[Any]:
-        source, before, after = event["source"], event.get("before"), event.get("after")
+        source = event["source"]
+        before = event.get("before")
+        after = event.get("after")
         self._check(after or before)
         key = _key_in(message_key)
         whole = before is not None and self._is_whole(before, key, event["op"] == "u")
@@ -183,7 +189,8 @@ class _Table:
         return msgspec.to_builtins(self._read(name, value))
 
     def _built(self, values: _Values) -> Any:
-        row, known = self._row, {}
+        row = self._row
+        known = {}
         for name, value in values.items():
             if row.wanted(name) is None:
                 continue

@@ -83,7 +83,8 @@ class ColumnReader:
     """Reads one column for a field with the `wanted` classes."""
 
     def __init__(self, name: str, wanted: Wanted) -> None:
-        self._name, self._wanted = name, wanted
+        self._name = name
+        self._wanted = wanted
         self._base64: bool | None = None  # None until a value has shown it
 
     def read(self, value: Any, kind: Kind | None) -> Any:

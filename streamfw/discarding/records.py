@@ -40,8 +40,11 @@ class JobRecords:
 
     def __init__(self, records: Records, name: str, group: str, keep: float, owns_all: bool) -> None:
         self._unrecorded: deque[str] = deque(maxlen=_MOST_LATE)
-        self._records, self._name, self._group = records, name, one_line(group)
-        self._keep, self._owns_all = keep, owns_all
+        self._records = records
+        self._name = name
+        self._group = one_line(group)
+        self._keep = keep
+        self._owns_all = owns_all
         self.undecided = 0
 
     async def open_among(self, message_ids: Sequence[str]) -> list[JobRecord]:
@@ -133,7 +136,8 @@ class _OutboxRecords(JobRecords):
 
 async def records_of(around: Surroundings, removal: Removal) -> JobRecords | None:
     """Return the records that the group ends, or None. Raises `Unsupported` if only an app can tell whose they are."""
-    built, subscription = around.built, around.subscription
+    built = around.built
+    subscription = around.subscription
     jobs = None if built is None else next((one for one in built.components if isinstance(one, Jobs)), None)
     if around.subscriber is None or is_outbox(subscription.name):
         return await _without_subscriber(around, removal, jobs)
@@ -175,7 +179,8 @@ async def _without_subscriber(around: Surroundings, removal: Removal, jobs: Jobs
 
 
 async def _refuse_undecided(around: Surroundings, removal: Removal, records: JobRecords) -> None:
-    admin, subscription = Administration.of(around.connection), around.subscription
+    admin = Administration.of(around.connection)
+    subscription = around.subscription
     if removal.message_id is not None:
         await records.open_among([removal.message_id])
     elif not admin.peek_delivers:

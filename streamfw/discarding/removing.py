@@ -102,7 +102,8 @@ def _letter(wanted: bool) -> DeadLetter | None:
 
 
 def _refusal(connection: Connection, subscription: Subscription, removal: Removal) -> str | None:
-    name, group = subscription.name, subscription.group
+    name = subscription.name
+    group = subscription.group
     if not isinstance(connection, Discarding):
         return (
             f"{type(connection).__name__} cannot {removal.step}, because it lacks the contract Discarding: use the "

@@ -33,7 +33,10 @@ class Surroundings:
     def __init__(
         self, connection: Connection, subscription: Subscription, built: Built | None, stack: AsyncExitStack
     ) -> None:
-        self.connection, self.subscription, self.built, self._stack = connection, subscription, built, stack
+        self.connection = connection
+        self.subscription = subscription
+        self.built = built
+        self._stack = stack
         readers = [one for one in built.subscribers if one.subscription.name == subscription.name] if built else []
         if built is not None and not readers:
             readers = list(models_for(built, subscription.name))
@@ -52,7 +55,8 @@ class Surroundings:
 
     async def has_other_groups(self) -> bool | None:
         """Return whether another group reads the name. None: the app has none, and the broker cannot list all."""
-        name, group = self.subscription.name, self.subscription.group
+        name = self.subscription.name
+        group = self.subscription.group
         if any(one.group != group for one in self._readers):
             return True
         with suppress(Unsupported):

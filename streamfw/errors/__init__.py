@@ -113,7 +113,8 @@ class BuildError(StreamError):
 
     def __init__(self, where: str, message: str, location: str = "") -> None:
         super().__init__(f"{where}: {message}")
-        self.where, self.location = where, location
+        self.where = where
+        self.location = location
         self._needs_test_app = isinstance(message, NeedsTestApp)
 
 
@@ -346,7 +347,9 @@ def redact(url: str) -> str:
     place = _without_query(place)
     hosts, slash, path = place.partition("/")
     if not all(_PORTED.fullmatch(host) for host in hosts.split(",")):
-        hosts, slash, path = hosts.partition(":")[0], "", ""
+        hosts = hosts.partition(":")[0]
+        slash = ""
+        path = ""
     shown = f"{scheme}{separator}{login.partition(':')[0]}{at}{hosts}{slash}{path}"
     return re.split(r"[\s;&,]\w+ ?=", shown, maxsplit=1)[0].strip(" \r\n\"'")
 

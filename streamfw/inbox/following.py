@@ -36,7 +36,9 @@ from streamfw.message.delivery import Delivery
 __all__ = ["Followable", "Follower"]
 
 _FOLLOWS: Final = 4  # messages that a process loses in a row until it follows
-_FEWEST, _MOST = 64, 1_000  # messages that one statement asks about, if so many wait
+# Messages that one statement asks about, if so many wait.
+_FEWEST = 64
+_MOST = 1_000
 _PAUSE: Final = 8  # times the duration of a lost claim, at most
 _LONGEST_PAUSE: Final = 0.25  # seconds
 _HANDLED: Final = 2.0  # seconds that the answer "handled" is used, because marks are removed some day
@@ -50,7 +52,9 @@ class Follower:
     pause."""
 
     def __init__(self, subscription: Subscription, identify: Callable[[Message], str | None], patience: float) -> None:
-        self._subscription, self._identify, self._patience = subscription, identify, min(patience, _LONGEST_PAUSE)
+        self._subscription = subscription
+        self._identify = identify
+        self._patience = min(patience, _LONGEST_PAUSE)
         self._lost = self._found = 0  # the latter: by the last statement
         self._seen: object = None
         self._source: Followable | None = None
@@ -64,15 +68,19 @@ class Follower:
         """Return the source if it can follow. An app that runs again has a new one."""
         source = self._subscription.pump.source
         if source is not self._seen:
-            self._seen, self._source = source, source if isinstance(source, Followable) else None
-            self._lost, self._answers, self._asking = 0, {}, asyncio.Lock()
+            self._seen = source
+            self._source = source if isinstance(source, Followable) else None
+            self._lost = 0
+            self._answers = {}
+            self._asking = asyncio.Lock()
             self.unmarked.clear()
         return self._source
 
     def note(self, won: int, lost: int) -> None:
         """Count the messages that this process may handle, and those that others have."""
         if (source := self._followable()) is not None:
-            followed, self._lost = self._lost >= _FOLLOWS, 0 if won else self._lost + lost
+            followed = self._lost >= _FOLLOWS
+            self._lost = 0 if won else self._lost + lost
             if followed != (self._lost >= _FOLLOWS):
                 source.follow(not followed)
 
@@ -127,7 +135,8 @@ class Follower:
         return answer is not None and answer[1] > time.monotonic()
 
     async def _ask(self, ask: Ask, ids: Sequence[str], waiting: Iterable[Message]) -> None:
-        now, wanted = time.monotonic(), {_key(one): one for one in ids}
+        now = time.monotonic()
+        wanted = {_key(one): one for one in ids}
         self._answers = {key: answer for key, answer in self._answers.items() if answer[1] > now}
         answers = self._answers
         for message in islice(waiting, min(_FEWEST + 2 * self._found, _MOST)):
@@ -137,7 +146,8 @@ class Follower:
         found: dict[_Key, float] = {}
         with suppress(BrokerError):  # the same, because the id of a later message may be the reason
             found = {_key(one): seconds for one, seconds in (await ask(list(wanted.values()))).items()}
-        now, self._found = time.monotonic(), len(found)
+        now = time.monotonic()
+        self._found = len(found)
         for key in wanted:
             seconds = found.get(key)
             self._answers[key] = seconds, now + (_HANDLED if seconds == 0 else _UNHANDLED)

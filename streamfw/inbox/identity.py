@@ -31,7 +31,8 @@ class Scope:
     """The marks of one app for the messages of one of its brokers. They are kept for `keep` seconds."""
 
     def __init__(self, app: str, broker: str, keep: float) -> None:
-        self._tag, self._keep = _tag(app, broker), keep
+        self._tag = _tag(app, broker)
+        self._keep = keep
 
     def mark_id(self, identity: str, message: Message, name: str | None = None, latest: str | None = None) -> MarkId:
         """Return the id under which `message` is marked. `name`, `latest`: see `Names`."""
@@ -60,10 +61,13 @@ class Scope:
             if (isinstance(message, Delivery) and message.id_is_position()) or _id_is_origin(message):
                 tag = content if _id_is_origin(message) else _tag(content, float(message.timestamp))
                 mark = MarkId(f"{identity}#{tag}")
-                mark.tag, mark.content, mark.published = tag, content, message.timestamp
+                mark.tag = tag
+                mark.content = content
+                mark.published = message.timestamp
             else:
                 mark.copy_of = content
-        mark.message_id, mark.keep = str(identity), self._keep
+        mark.message_id = str(identity)
+        mark.keep = self._keep
         return mark
 
 

@@ -206,7 +206,8 @@ class _StampedCall:
         first: dict[str, Send] = {}
         for send in sends.values():
             first.setdefault(send.publish, send)
-        marks, unit = self._store.marks(), CURRENT_UNIT.get()
+        marks = self._store.marks()
+        unit = CURRENT_UNIT.get()
         assert unit is not None
         added = await marks.add(self._consumer, [send.any_mark(_KEEP) for send in first.values()], unit)
         new = {send for send in first.values() if send.any_mark() in added}

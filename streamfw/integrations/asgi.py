@@ -165,7 +165,8 @@ class HealthEndpoint:
     """See `health`. `passes` decides between 200 and 503."""
 
     def __init__(self, app: App, details: bool, passes: Callable[[AppHealth], bool] = lambda told: told.ok) -> None:
-        self._app, self._details = app, details
+        self._app = app
+        self._details = details
         self._passes = passes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

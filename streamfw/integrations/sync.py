@@ -79,10 +79,13 @@ class SyncApp:
 
     def __init__(self, app: App, *, subscribe: bool | None = None, wait: float = 10.0) -> None:
         require_app(app, "SyncApp", "write SyncApp(app), or SyncApp(App(broker=url)) in a program that only publishes")
-        self.app, self._subscribe, self._wait = app, subscribe, wait
+        self.app = app
+        self._subscribe = subscribe
+        self._wait = wait
         self._lock = _locks.setdefault(app, SetupLock())  # for starting and ending; the app's thread never takes it
         self._stop: Callable[[], object] | None = None
-        self._process, self._alive = 0, False
+        self._process = 0
+        self._alive = False
         app._watch_orms_early()
 
     @property
@@ -293,13 +296,17 @@ class SyncApp:
     def _advice_for_async_code(self, method: object) -> str:
         """Say how async code calls `method`. Awaiting it works only if the app runs in the caller's event loop."""
         method = method.func if isinstance(method, partial) else method
-        name, owner = getattr(method, "__name__", "method"), getattr(method, "__self__", None)
+        name = getattr(method, "__name__", "method")
+        owner = getattr(method, "__self__", None)
         if owner is self.app:
-            awaited, in_thread = f"app.{name}", f"sync_app.{name}"
+            awaited = f"app.{name}"
+            in_thread = f"sync_app.{name}"
         elif isinstance(owner, Jobs):
-            awaited, in_thread = f"jobs.{name}", f"sync_app.jobs.{name}"
+            awaited = f"jobs.{name}"
+            in_thread = f"sync_app.jobs.{name}"
         else:
-            awaited, in_thread = name, f"sync_app.call, {name}"
+            awaited = name
+            in_thread = f"sync_app.call, {name}"
         problem = f"{name}() of a SyncApp would block the event loop that it is called in"
         if self.app._current is not None and self.app.build().offload.loop is asyncio._get_running_loop():
             return f"{problem}. The app runs in this loop, so write `await {awaited}(..)`"
@@ -329,7 +336,8 @@ class SyncApp:
         """Drain the app and end its thread, if this object has started it. The end of the process does this too. The
         next publish starts it again."""
         with self._lock.here():
-            stop, self._stop = self._stop, None
+            stop = self._stop
+            self._stop = None
             if stop is not None and self._alive and self._process == os.getpid():
                 stop()
                 deadline = time.monotonic() + self.app.settings.drain_timeout + _END
@@ -390,7 +398,8 @@ class SyncApp:
         began: list[asyncio.AbstractEventLoop | BaseException] = []
 
         async def run() -> None:
-            loop, stop = asyncio.get_running_loop(), asyncio.Event()
+            loop = asyncio.get_running_loop()
+            stop = asyncio.Event()
             if self.app.settings.wait is None:
                 self.app.settings.wait = self._wait
             # A failure is logged, and publishing works on.
@@ -407,7 +416,8 @@ class SyncApp:
             finally:
                 self._alive = False
 
-        self._process, self._alive = os.getpid(), True
+        self._process = os.getpid()
+        self._alive = True
         start_thread(main)
         while not began:
             time.sleep(_LOOK)

@@ -36,7 +36,8 @@ class SyncJobs:
     """The methods of `Jobs`, for views, threads and child processes."""
 
     def __init__(self, jobs: Jobs, app: BlockingApp) -> None:
-        self._jobs, self._app = jobs, app
+        self._jobs = jobs
+        self._app = app
 
     def _call(self, method: Callable[..., Coroutine[Any, Any, T]], id: str | int | UUID, using: object) -> T:
         app = self._app.app

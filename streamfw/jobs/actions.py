@@ -52,7 +52,8 @@ async def read_jobs(store: Connection, keys: Sequence[str]) -> list[tuple[JobRec
     """Return those of these jobs that exist, in their order. `keys`: the ids that `list_jobs` has returned."""
     distinct = [key for key in dict.fromkeys(keys) if key.isascii() and key.isprintable()]
     rows = await Ledger.of(store).records.read([*distinct, *map(run_key, distinct)]) if distinct else ()
-    records, reports = JobRecord.among(rows), Report.among(rows)
+    records = JobRecord.among(rows)
+    reports = Report.among(rows)
     return [(records[key], job_of(key, records[key], reports.get(key))) for key in distinct if key in records]
 
 
@@ -101,7 +102,8 @@ async def requeue_jobs(store: Connection, letters: DeadLetters, records: Sequenc
         done = await reopening(letters, store).requeue([found[key][0].message_id for key in chosen])
         refusal = "the others were gone"
     except NotPutBack as error:
-        done, refusal = error.done, str(error)
+        done = error.done
+        refusal = str(error)
     if done < len(chosen):  # the broker does not tell which
         left |= dict.fromkeys(chosen, f"the broker has requeued only {done} of {len(chosen)} letters: {refusal}")
     return left

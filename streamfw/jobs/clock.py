@@ -20,7 +20,8 @@ class StoreClock:
 
     def __init__(self) -> None:
         self.ticks = asyncio.get_running_loop().time
-        self._offset, self._doubt = time.time() - self.ticks(), 0.0
+        self._offset = time.time() - self.ticks()
+        self._doubt = 0.0
 
     def note(self, store_time: float, asked: float) -> None:
         """Note an answer of the store that has just arrived. `asked`: the `ticks` before the question."""
@@ -29,5 +30,6 @@ class StoreClock:
 
     def now(self) -> float:
         """Return the store's time. If this machine's clock agrees with it, that is the more exact one."""
-        estimate, own = self.ticks() + self._offset, time.time()
+        estimate = self.ticks() + self._offset
+        own = time.time()
         return own if abs(estimate - own) <= self._doubt + _AGREE else estimate

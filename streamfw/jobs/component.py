@@ -93,7 +93,8 @@ class Jobs(Component):
         """See `Component.check`."""
         given: tuple[object, ...] = self.names
         if marked := [d for one in given for d in declarations(one)]:
-            handler, name = marked[0].handler_name, marked[0].name
+            handler = marked[0].handler_name
+            name = marked[0].name
             yield f"{handler} is a handler: give the name that its messages are published to, Jobs({name!r})"
         elif not all(isinstance(one, str) and one and one.isprintable() for one in given):
             yield f"{given!r}: its arguments are the names of messages, one by one, as in Jobs('exports', 'pages')"
@@ -110,7 +111,9 @@ class Jobs(Component):
 
     def _keeper(self, alone: bool = False) -> Keeper:
         """Return the keeper in this event loop. `alone`: the caller's transaction needs no running app."""
-        loop, keepers = asyncio._get_running_loop(), list(self._keepers.values())  # with using=, gevent has none
+        # With using=, gevent has none.
+        loop = asyncio._get_running_loop()
+        keepers = list(self._keepers.values())
         running = [keeper for keeper in keepers if keeper.loop is not None]
         for keeper in reversed(running):
             if keeper.loop is loop:

@@ -29,7 +29,8 @@ class Filter:
     """The jobs whose messages have one of these names. None stands for every name."""
 
     def __init__(self, records: Records, names: Sequence[str | None]) -> None:
-        self._records, self._names = records, names
+        self._records = records
+        self._names = names
 
     async def newest(self, state: JobState | None, before: Position, limit: int) -> Sequence[Record]:
         """See `Records.newest`. Reports may be about other jobs too."""
@@ -102,7 +103,8 @@ async def tasks_of(records: Records, found: Sequence[Record]) -> dict[str, str]:
 
 async def task_names(records: Records, most: int) -> list[str]:
     """Return the first `most` names of the tasks that have a record. It reads one entry of the index per name."""
-    names, after = set[str](), b""
+    names = set[str]()
+    after = b""
     for _ in range(most):
         if (key := await records.next_task(after)) is None:
             break

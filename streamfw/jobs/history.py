@@ -92,7 +92,8 @@ class Details(msgspec.Struct):
     @property
     def errors(self) -> list[Failure]:
         """The errors of the attempts. If the job has failed for another reason, a `JobFailed` follows them."""
-        job, runs = self.job, self.history
+        job = self.job
+        runs = self.history
         found = [Failure(run.error_class, run.traceback or "") for run in runs if run.error_class is not None]
         if job.state in OPEN or job.state == "done":
             return found

@@ -55,7 +55,8 @@ async def release_removed(records: Records, purged: Set[tuple[str, str | None]])
 async def _held(records: Records, keys: list[str]) -> list[tuple[JobRecord, SetRecord]]:
     """Return those of these final messages that are still held, each with its set."""
     rows = await records.read([*keys, *(key.removesuffix(THEN) for key in keys)])
-    finals, sets = JobRecord.among(rows), SetRecord.among(rows)
+    finals = JobRecord.among(rows)
+    sets = SetRecord.among(rows)
     return [
         (final, sets[key.removesuffix(THEN)])
         for key in keys

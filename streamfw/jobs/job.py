@@ -57,7 +57,8 @@ class Finished(msgspec.Struct, Generic[T]):
     marks: str = ""
 
     def __post_init__(self) -> None:
-        marks, self.marks = self.marks, ""
+        marks = self.marks
+        self.marks = ""
         for place, mark in enumerate(marks):
             (self.done if mark == "+" else self.failed).append(f"{self.id}.{place}")
 

@@ -82,7 +82,8 @@ class Attempt(msgspec.Struct):
     def _without_history(self, state: JobState, keep: float) -> Report:
         job = self.record
         report = Report(run_key(job.key), job.name, state, job.round, job.owner, job.attempt, keep=keep)
-        report.started, report.progress = job.started, self.progress.reported
+        report.started = job.started
+        report.progress = self.progress.reported
         return report
 
     def details(self) -> Details:
@@ -99,7 +100,8 @@ class Keeper(Component):
     name = "jobs"
 
     def __init__(self, sender: Sender) -> None:
-        self.sender, self.sets = sender, Sets(sender)
+        self.sender = sender
+        self.sets = Sets(sender)
         self.attempts: dict[str, Attempt] = {}
         self.pending: dict[str, JobRecord | Report] = {}
         self.handled: set[str] = set()
@@ -118,7 +120,8 @@ class Keeper(Component):
         self.clock = StoreClock()
         await self._read_clock()
         self.sender.open(connection, self.ledger, self.cancel)
-        self._flushing, self.sets.firing = asyncio.Lock(), asyncio.Lock()
+        self._flushing = asyncio.Lock()
+        self.sets.firing = asyncio.Lock()
         self._sweep_at = self._release_at = 0.0
         self.loop = asyncio.get_running_loop()
         self._timer = self.loop.call_later(TICK, self._tick)
@@ -134,7 +137,9 @@ class Keeper(Component):
             await self.flush()
         finally:
             self.sender.close()
-            self.attempts, self.pending, self._troubles = {}, {}, {}
+            self.attempts = {}
+            self.pending = {}
+            self._troubles = {}
 
     def health(self) -> Health:
         """Fail while the store cannot be used, or the message of a set cannot be sent."""
@@ -251,7 +256,8 @@ class Keeper(Component):
             if not _runs(one) or now - one.slot.started < TICK / 4:
                 continue
             if one.reported is None or now - one.reported > LEASE / 4 or one.shown is not one.progress.reported:
-                one.reported, one.shown = now, one.progress.reported
+                one.reported = now
+                one.shown = one.progress.reported
                 self.pending[run_key(key)] = one.report("running", keep)
             if not one.known:  # its publisher has no Jobs
                 one.known = True
@@ -264,7 +270,8 @@ class Keeper(Component):
             one = running[record.key]
             if one.returned is not None or (record.state, record.name) != ("cancelled", one.record.name):
                 continue
-            one.cancelled, one.progress.cancelled = one.slot.clock(), True
+            one.cancelled = one.slot.clock()
+            one.progress.cancelled = True
         # The jobs of a batch share one call, and its `Progress`.
         calls = {
             one.progress: one.slot for one in self.attempts.values() if one.progress.cancelled and one.returned is None

@@ -43,7 +43,9 @@ class Ledger:
     def __init__(
         self, records: Records, run_here: Callable[[str], Report | None] = lambda key: None, joined: bool = False
     ) -> None:
-        self.records, self._run_here, self._joined = records, run_here, joined
+        self.records = records
+        self._run_here = run_here
+        self._joined = joined
         self.read: Callable[[list[str]], Awaitable[Sequence[Record | None]]] = self._read
         if not joined:
             self.read = Combined(self._read)
@@ -89,8 +91,10 @@ class Ledger:
         rows = await (self.records.read_whole if with_input else self.records.read)([key, run_key(key)])
         if (record := JobRecord.among(rows).get(key)) is None:
             return None
-        stored_run, run_here = Report.among(rows).get(key), self._run_here(key)
-        job, report = job_of(id, record, stored_run, run_here), run_here or stored_run
+        stored_run = Report.among(rows).get(key)
+        run_here = self._run_here(key)
+        job = job_of(id, record, stored_run, run_here)
+        report = run_here or stored_run
         runs_on = report is not None and report.age < LEASE and job.state in ("running", "cancelled")
         result = record.value if record.state == "done" else None
         has_history = record.history is not None or (report is not None and report.history is not None)
@@ -138,8 +142,10 @@ class Ledger:
         """Wait for a job, and return what its handler returned."""
         if timeout is not None and type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
             raise no_seconds("the timeout of result()", timeout)
-        decode, loop = JsonCodec().decoder(kind), asyncio.get_running_loop()
-        began, pause = loop.time(), _PAUSES[0]
+        decode = JsonCodec().decoder(kind)
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        pause = _PAUSES[0]
         while True:
             try:
                 record = await self._deciding(id)
@@ -193,7 +199,8 @@ class Ledger:
     async def cancel(self, id: str) -> bool:
         """Cancel a job or a set. The processes that handle its members then send the message of a complete set. Once
         that message exists, it is the one that is cancelled."""
-        key, tried = await self.key_of(id), None
+        key = await self.key_of(id)
+        tried = None
         if self._joined and await self.records.cancel(key):  # SQLite waits for its lock only before a first read
             return True
         while (record := await self._deciding(id)) is None or (record.state in OPEN and record.key != tried):
@@ -215,7 +222,8 @@ def job_of(
     if stored_run is not None and record.state == "retrying" and stored_run.changed < record.changed:
         stored_run = None  # of a killed process, before the last attempt
     run = run_here or stored_run
-    state, error = record.state, record.error
+    state = record.state
+    error = record.error
     last: Record = record
     if run is not None and (run.name, run.round) == (record.name, record.round):
         if state in OPEN and run.state == "running":

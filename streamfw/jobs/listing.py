@@ -75,10 +75,13 @@ async def list_jobs(
         raise ValueError(f"{name!r} is no name of jobs: give one of the names of Jobs(..), or that of a task")
     if not 1 <= limit <= MOST:
         raise ValueError(f"a page has 1 to {MOST} jobs, not {limit}")
-    ledger, position = Ledger.of(connection), FIRST if before is None else _position(before)
+    ledger = Ledger.of(connection)
+    position = FIRST if before is None else _position(before)
     if state not in ("running", "retrying") and until < position[0] / 1e6:  # a report is later than its job
         position = round(max(until, 0.0) * 1e6), ""
-    page, listed, chosen = JobPage(), list[Record](), await filter_of(ledger.records, name, queues)
+    page = JobPage()
+    listed = list[Record]()
+    chosen = await filter_of(ledger.records, name, queues)
     for _ in range(_READS):
         wanted = limit - len(listed)
         candidates = [one for one in await _candidates(chosen, state, position, wanted + 1) if one.created >= since]
@@ -93,14 +96,16 @@ async def list_jobs(
         page.older = f"{position[0]}-{position[1].encode().hex()}"
         if len(listed) == limit:
             break
-    page.sets, page.tasks = await ledger.sets_of(listed), await tasks_of(ledger.records, listed)
+    page.sets = await ledger.sets_of(listed)
+    page.tasks = await tasks_of(ledger.records, listed)
     page.rounds = {one.key: one.round for one in listed}
     return page
 
 
 def _position(cursor: str) -> Position:
     if (parts := _CURSOR.fullmatch(cursor)) is not None:
-        created, key = int(parts[1]), bytes.fromhex(parts[2]).decode("latin-1")
+        created = int(parts[1])
+        key = bytes.fromhex(parts[2]).decode("latin-1")
         if created < FIRST[0] and key.isascii() and key.isprintable():
             return created, key
     raise ValueError(f"{cursor[:80]!r} is no cursor: give the one that the previous page names, or begin without one")
@@ -122,7 +127,8 @@ async def _in_state(ledger: Ledger, candidates: Sequence[Record], state: JobStat
     rows = list(candidates)
     if counterparts:
         rows += await ledger.records.read(counterparts)
-    records, reports = jobs_and_sets(rows), Report.among(rows)
+    records = jobs_and_sets(rows)
+    reports = Report.among(rows)
     found: list[tuple[Record, Job]] = []
     for one in candidates:
         if (record := records.get(job_key(one.key))) is None:

@@ -122,7 +122,8 @@ async def look_up(connection: Connection, id: str, *, whole_input: bool = False)
     ledger = Ledger.of(connection)
     if (job := await ledger.get(id)) is None:
         return None
-    found, key = Found(job, now=await ledger.records.now()), await ledger.key_of(id)
+    found = Found(job, now=await ledger.records.now())
+    key = await ledger.key_of(id)
     rows = await ledger.records.read([key])
     found.set = (await ledger.sets_of(rows)).get(key)
     found.round = max((one.round for one in rows), default=0)
@@ -135,9 +136,11 @@ async def look_up(connection: Connection, id: str, *, whole_input: bool = False)
     with suppress(BrokerRefused, Unsupported):  # a store without the columns has no job with details
         detailed = ledger.records.detailed()
         if job.then is None and (details := await Ledger(detailed).details(id, with_input=whole_input)) is not None:
-            found.input, found.history = details.input, details.history
+            found.input = details.input
+            found.history = details.history
             if not whole_input and (start := (await detailed.input_starts([key], SHOWN + 1)).get(key)) is not None:
-                found.input, found.input_is_cut = start[:SHOWN], len(start) > SHOWN
+                found.input = start[:SHOWN]
+                found.input_is_cut = len(start) > SHOWN
     if job.members:
         members = await ledger.members(id)
         first = heapq.nsmallest(_LISTED, members, key=lambda one: (_URGENCY.get(members[one], 1), len(one), one))

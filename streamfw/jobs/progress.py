@@ -24,7 +24,8 @@ class Progress:
     __slots__ = ("cancelled", "id", "reported")
 
     def __init__(self, id: str = "") -> None:
-        self.id, self.cancelled = id, False
+        self.id = id
+        self.cancelled = False
         self.reported: bytes | None = None
 
     def report(self, value: object) -> None:

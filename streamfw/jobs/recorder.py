@@ -118,7 +118,9 @@ class JobRecorder:
 
     def __init__(self, keeper: Keeper, using: UsingSubscriber, eager: bool, publishes: bool = False) -> None:
         self._publishes = publishes
-        self._keeper, self._where, self._eager = keeper, using.where, eager
+        self._keeper = keeper
+        self._where = using.where
+        self._eager = eager
         self._components = [one for one in using.middleware if isinstance(one, Component)]
         subscription = using.subscription
         self._name = job_name(subscription.name, subscription.source, keeper.sender.names)
@@ -127,7 +129,10 @@ class JobRecorder:
         self._detailed = keeper.sender.detailed
         self._attempts: dict[int, Attempt] = {}
         self._known: dict[str, _Read] = {}
-        self._count_until, self._used, self._used_before, self._warned = 0.0, 0, 0, set[str]()
+        self._count_until = 0.0
+        self._used = 0
+        self._used_before = 0
+        self._warned = set[str]()
         self._read = Combined(self._read_ahead)
         self._by_hand = self._name in keeper.by_hand
         self._key = _key_if_marked if self._by_hand else _key
@@ -141,7 +146,8 @@ class JobRecorder:
         """Return `call` for the messages whose jobs are open. It can be cancelled."""
 
         async def call_recorded(message: Any) -> Any:
-            batch, slot = isinstance(message, MessageBatch), SLOT.get()
+            batch = isinstance(message, MessageBatch)
+            slot = SLOT.get()
             deliveries: Sequence[Delivery] = message.messages if batch else (message,)
             progress = Progress(deliveries[0].message_id)
             attempts: list[Attempt] = []
@@ -468,19 +474,29 @@ class JobRecorder:
     def _fill(self, record: JobRecord, outcome: Outcome) -> None:
         sender = self._keeper.sender
         if outcome is ACK:
-            record.state, record.keep = "done", sender.keep
+            record.state = "done"
+            record.keep = sender.keep
             return
-        record.value, record.keep, error = None, sender.keep, str(outcome)
+        record.value = None
+        record.keep = sender.keep
+        error = str(outcome)
         if isinstance(outcome, Retry):
-            record.state, record.keep, error = "retrying", sender.keep_open + (outcome.after or 0.0), outcome.error
+            record.state = "retrying"
+            record.keep = sender.keep_open + (outcome.after or 0.0)
+            error = outcome.error
         elif isinstance(outcome, Release):
-            record.state, record.keep, error = "waiting", sender.keep_open, ""
+            record.state = "waiting"
+            record.keep = sender.keep_open
+            error = ""
         elif outcome.expired:
-            record.state, record.value = "expired", LETTER if isinstance(outcome, DeadLetter) else None
+            record.state = "expired"
+            record.value = LETTER if isinstance(outcome, DeadLetter) else None
         elif isinstance(outcome, DeadLetter):
-            record.state, error = "dead", outcome.reason
+            record.state = "dead"
+            error = outcome.reason
         elif isinstance(outcome, Cancelled):
-            record.state, record.value = "cancelled", GONE
+            record.state = "cancelled"
+            record.value = GONE
         else:
             record.state = "dropped"
         record.error = one_line(error[:1024])

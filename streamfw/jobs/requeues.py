@@ -34,7 +34,8 @@ def reopening(letters: DeadLetters, connection: Connection) -> DeadLetters:
 
 class _Reopening(DeadLetters):
     def __init__(self, letters: DeadLetters, store: JobStore) -> None:
-        self._letters, self._store = letters, store
+        self._letters = letters
+        self._store = store
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         return await self._letters.list(limit)
@@ -85,7 +86,8 @@ async def reopen(records: Records, rounds: dict[str, str]) -> None:
     for start in range(0, len(keys), _ROWS):
         some = keys[start : start + _ROWS]
         rows = await records.read([*some, *map(run_key, some)])
-        jobs, reports = JobRecord.among(rows), Report.among(rows)
+        jobs = JobRecord.among(rows)
+        reports = Report.among(rows)
         ended = [one for one in jobs.values() if one.history and one.state in ("dead", "expired")]
         theirs = [one for one in ended if rounds[one.key] == one.next_round]
         if waiting := [_waiting(one, reports.get(one.key)) for one in theirs]:

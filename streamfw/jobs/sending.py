@@ -39,7 +39,9 @@ __all__ = ["WAIT", "Sender", "add_all", "cancel_discarded", "in_groups"]
 logger = logging.getLogger("streamfw")
 # The record of an unfinished job stays this many seconds longer than `keep`, because its message may still come.
 WAIT: Final = 30 * 86400.0
-_ROWS, _BYTES = 5000, 2 * 1024 * 1024  # the limits for one write of records
+# The limits for one write of records.
+_ROWS = 5000
+_BYTES = 2 * 1024 * 1024
 
 
 async def add_all(records: Records, rows: Sequence[Record]) -> None:
@@ -56,7 +58,8 @@ def in_groups(records: Sequence[Record], most: int) -> Iterator[Sequence[Record]
             size += sum(len(part) for part in (one.value, one.progress, one.history, one.input) if part)
         if size > _BYTES or place - first >= most:
             yield records[first:place]
-            first, size = place, 0
+            first = place
+            size = 0
     if rest := records[first:]:
         yield rest
 
@@ -76,7 +79,8 @@ async def _must_replace(records: Records, message: Outgoing, placed: Placed) -> 
     unique = message.unique
     if unique is None or unique.if_waiting == "replace" or not await records.is_cancelled(key_of(placed.message_id)):
         return False
-    unique.if_waiting, unique.placed = "replace", None
+    unique.if_waiting = "replace"
+    unique.placed = None
     return True
 
 
@@ -127,10 +131,14 @@ class Sender:
         detailed: bool = False,
     ) -> None:
         self.detailed = detailed
-        self.store, self._twin, self.paths, self.atomic = store, twin, paths, atomic
+        self.store = store
+        self._twin = twin
+        self.paths = paths
+        self.atomic = atomic
         self.names = names
         self.broker_of = broker_of
-        self.keep, self.keep_open = keep, keep + WAIT
+        self.keep = keep
+        self.keep_open = keep + WAIT
         self._connection: Connection | None = None
 
     def open(self, connection: Connection, ledger: Ledger, cancel: Callable[[str], Awaitable[bool]]) -> None:
@@ -140,7 +148,10 @@ class Sender:
             await add_all(ledger.records, rows)
             return [None] * len(rows)
 
-        self._connection, self.ledger, self._cancel, self._add = connection, ledger, cancel, Combined(add)
+        self._connection = connection
+        self.ledger = ledger
+        self._cancel = cancel
+        self._add = Combined(add)
 
     def close(self) -> None:
         """Note that the app has ended."""
@@ -190,10 +201,12 @@ class Sender:
         if (records := self.joined(path, using)) is not None:
             yield records
             return
-        steps, committed = Steps(), False
+        steps = Steps()
+        committed = False
         try:
             async with own_transaction(self.connection) as unit:
-                token, steps_token = CURRENT_UNIT.set(unit), CURRENT_STEPS.set(steps)
+                token = CURRENT_UNIT.set(unit)
+                steps_token = CURRENT_STEPS.set(steps)
                 try:
                     yield self.records(self.connection, unit)
                 finally:
@@ -227,7 +240,8 @@ class Sender:
         """Return the first record of a message, like `waiting`, but with the given `tag` and `keep`."""
         record = JobRecord(key_of(message.message_id), message.name, "waiting", tag=tag, keep=keep)
         if self.detailed:
-            record.history, record.input = NO_RUNS, bytes(message.body)
+            record.history = NO_RUNS
+            record.input = bytes(message.body)
         return record
 
     def expect(self, path: JobPath, message: Outgoing) -> None:
@@ -264,7 +278,8 @@ class Sender:
 
     async def send_unique(self, path: JobPath, message: Outgoing) -> None:
         """Send a unique message and add its record. If the message replaces another, cancel the job of that one."""
-        unique, message.headers = message.unique, message.headers.merged({JOB: "1"})
+        unique = message.unique
+        message.headers = message.headers.merged({JOB: "1"})
         assert unique is not None
         began = time.monotonic()
         if unique.if_waiting != "replace":

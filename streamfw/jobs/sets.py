@@ -105,7 +105,8 @@ class Sets:
         options: PublishOptions,
     ) -> str:
         """See `Jobs.publish_all`. Everything is encoded and checked before the first write."""
-        path, using = self._path(self._sender.broker_of(broker, name)), options.pop("using", None)
+        path = self._path(self._sender.broker_of(broker, name))
+        using = options.pop("using", None)
         broker = self._sender.broker_of(broker, then)
         then_path = self._path(broker)
         unit = None if using is None else path.caller_transaction(using)
@@ -121,12 +122,15 @@ class Sets:
         plan = _Then(then, broker, len(messages), _encoded(value, then, key))
         plan.headers = tuple(pair for pair in headers.pairs if pair[0] not in (DUE, EXPIRES))  # a deadline of members
         self._check_then(plan, key, then_path)
-        plan.origin, plan.relayed = then_path.origin, self._sender.atomic[broker] is not None
+        plan.origin = then_path.origin
+        plan.relayed = self._sender.atomic[broker] is not None
         record = SetRecord.opened(key, name, msgspec.json.encode(plan))
 
         async with self._sender.transaction(path, unit) as records:
             if not messages and not records.seals:
-                record.state, record.tag, record.keep = "done", None, self._sender.keep
+                record.state = "done"
+                record.tag = None
+                record.keep = self._sender.keep
             if unique_key is not None:
                 claimed = await self._key_to_claim(records, path, unit, name, unique_key)
                 key, is_new = await records.claim(SetKey.of(record, claimed))
@@ -170,7 +174,8 @@ class Sets:
         message.using = using
         final = self._sender.waiting(path, message)
         if records.seals:
-            final.tag, final.keep = FINALS, None
+            final.tag = FINALS
+            final.keep = None
         await records.add([final])
         await path.send(message)
 
@@ -208,7 +213,8 @@ class Sets:
             plan = msgspec.json.decode(record.value or b"", type=_Then)
             marks = "".join(["+" if states.get(f"{key}.{place}") == "done" else "-" for place in range(plan.size)])
             # Apps with different brokers may share the store. So the message takes the way of the members.
-            path, outbox = self._path(plan.broker), sender.atomic[plan.broker]
+            path = self._path(plan.broker)
+            outbox = sender.atomic[plan.broker]
             if plan.relayed != (outbox is not None) and plan.origin and plan.origin.app != path.origin.app:
                 return
             async with sender.transaction(path) as records:

@@ -52,7 +52,8 @@ async def count_jobs(
     records = JobStore.of(connection).jobs()
     chosen = await filter_of(records, name, queues)
     states: dict[str, JobState] = {}  # by the key of a job or a report
-    cursors, left = dict.fromkeys(STATES, FIRST), BUDGET if name is None else BUDGET // 2
+    cursors = dict.fromkeys(STATES, FIRST)
+    left = BUDGET if name is None else BUDGET // 2
     while cursors and left >= len(cursors):
         share = left // len(cursors)
         for state, cursor in list(cursors.items()):
@@ -75,7 +76,8 @@ async def count_jobs(
 
 async def _states_of(records: Records, chosen: Filter, keys: Sequence[str]) -> list[JobState]:
     rows = await records.read([*keys, *map(run_key, keys)]) if keys else ()
-    reports, jobs = Report.among(rows), JobRecord.among(rows)
+    reports = Report.among(rows)
+    jobs = JobRecord.among(rows)
     return [job_of(one.key, jobs[one.key], reports.get(one.key)).state for one in await chosen.own([*jobs.values()])]
 
 

@@ -284,7 +284,8 @@ class MemoryConnection(
         return (fits and store.bytes + size * copies <= self._broker.max_bytes) or not store.count
 
     def _fill(self) -> str:
-        broker, store = self._broker, self._store
+        broker = self._broker
+        store = self._store
         return f"{store.count} of {broker.max_messages} messages, {store.bytes} of {broker.max_bytes} bytes"
 
     def forget(self, source: MemorySource) -> None:
@@ -334,10 +335,12 @@ class MemoryConnection(
         return self._store.rates
 
     async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
-        last, earlier = await self.fired(schedule, now), self._store.rules.setdefault(schedule, rule)
+        last = await self.fired(schedule, now)
+        earlier = self._store.rules.setdefault(schedule, rule)
         if earlier == rule:
             return None
-        self._store.rules[schedule], self._store.schedules[schedule] = rule, max(last, now)
+        self._store.rules[schedule] = rule
+        self._store.schedules[schedule] = max(last, now)
         return earlier
 
     async def has_unfinished(self, name: str) -> bool:

@@ -84,7 +84,10 @@ class MemoryRecords(Records):
     seals = True
 
     def __init__(self, table: JobTable, clock: Callable[[], float], unit: UnitOfWork | None) -> None:
-        self._table, self._rows, self._clock, self._unit = table, table.rows, clock, unit
+        self._table = table
+        self._rows = table.rows
+        self._clock = clock
+        self._unit = unit
 
     def detailed(self) -> Records:
         return self
@@ -150,7 +153,8 @@ class MemoryRecords(Records):
     async def close(self, key: str, keep: float, keep_cancelled: float) -> bool:
         if (old := self._rows.get(key)) is None or old.keep is not None:
             return False
-        now, state = self._now(), old.state if old.state == "cancelled" else "done"
+        now = self._now()
+        state = old.state if old.state == "cancelled" else "done"
         closed = [replace(old, state=state, tag=None, keep=keep, changed=now)]
         await self._write(self._table.store, [*closed, *self._released(self._members(key), keep, keep_cancelled)])
         return True
@@ -159,7 +163,8 @@ class MemoryRecords(Records):
         return [self._rows[one] for one in self._table.tagged.get(key, ())]
 
     def _released(self, records: Sequence[Record], keep: float, keep_cancelled: float) -> list[Record]:
-        now, released = self._now(), []
+        now = self._now()
+        released = []
         for one in records:
             expects_message = one.state == "cancelled" and one.value is None
             released.append(replace(one, keep=now - one.changed + (keep_cancelled if expects_message else keep)))

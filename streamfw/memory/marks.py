@@ -32,7 +32,8 @@ class MemoryMarks(Marks):
     tagged = True
 
     def __init__(self, store: Store) -> None:
-        self._clock, self._marks = store.clock, store.marks
+        self._clock = store.clock
+        self._marks = store.marks
 
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
         new = [one for one in dict.fromkeys(ids) if not self._handled(consumer, MarkId.of(one))]
@@ -73,7 +74,8 @@ class MemoryMarks(Marks):
             elif mark.owner != owner and mark.until > now and (not name or owner_name(mark.owner) != name):
                 taken[one] = mark.until - now
             else:
-                mark.owner, mark.until = owner, now + lease
+                mark.owner = owner
+                mark.until = now + lease
         return taken
 
     async def renew(self, owner: str, lease: float, claims: Collection[tuple[str, str]]) -> None:
@@ -90,7 +92,8 @@ class MemoryMarks(Marks):
         for one in map(MarkId.of, ids):
             mark = self._marks.get((consumer, one.message_id))
             if mark is not None and mark.owner == owner:
-                mark.owner, mark.until = "", 0.0
+                mark.owner = ""
+                mark.until = 0.0
                 if not mark.tags:
                     del self._marks[consumer, one.message_id]
 

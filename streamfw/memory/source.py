@@ -72,7 +72,8 @@ class MemorySource(Source):
         """Return deliveries to the queue, with their attempts and pauses."""
         now = self._store.clock()
         for one in taken:
-            delivery, due = cast(MemoryDelivery, one.delivery), now + one.seconds if one.seconds else None
+            delivery = cast(MemoryDelivery, one.delivery)
+            due = now + one.seconds if one.seconds else None
             del self._out[delivery.tag]
             if due is not None or delivery.interrupted or delivery.stored.attempt != delivery.attempt - 1:
                 delivery.stored.due = due or now
@@ -102,7 +103,8 @@ class MemorySource(Source):
             queue.wake()
 
     def _hand_out(self, taken: list[Stored]) -> list[MemoryDelivery]:
-        ordered, first = self._ordered, self._store.tag
+        ordered = self._ordered
+        first = self._store.tag
         last = self._store.tag = first + len(taken)
         deliveries = [
             MemoryDelivery(

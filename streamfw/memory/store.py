@@ -223,7 +223,8 @@ class Queue:
         return [popleft() for _ in range(count)]
 
     def _take_merged(self, limit: int, max_bytes: int) -> list[Stored]:
-        fresh, returned = self._fresh, self._returned
+        fresh = self._fresh
+        returned = self._returned
         taken: list[Stored] = []
         room = max_bytes
         while len(taken) < limit and (fresh or returned):
@@ -326,7 +327,8 @@ class Queue:
         self._set_timer()
 
     def _promote(self) -> None:
-        delayed, now = self._delayed, self.clock()
+        delayed = self._delayed
+        now = self.clock()
         while delayed and delayed[0][0] <= now:
             stored = heappop(delayed)[2]
             if self._held and self._held.get(stored.key, now) <= now:
@@ -383,7 +385,9 @@ class Store:
         if self._connections and self._loop is not loop:
             raise BrokerRefused("this memory broker is in use by another event loop; give each loop one of its own")
         if self._loop is not loop:
-            self._loop, self.turn, self._made_room = loop, asyncio.Lock(), None
+            self._loop = loop
+            self.turn = asyncio.Lock()
+            self._made_room = None
         self._connections += 1
 
     def leave(self) -> None:
@@ -512,7 +516,8 @@ class Store:
 
     def reschedule(self, name: str, seqs: set[int], delay: float) -> bool:
         """Deliver these waiting messages in `delay` seconds. Return whether there were any."""
-        moved, due = False, self.clock() + delay if delay else None
+        moved = False
+        due = self.clock() + delay if delay else None
         for queue in self.topics.get(name, {}).values():
             for stored in queue.take_out(seqs, due):
                 stored.headers = with_due(stored.headers, delay)

@@ -62,7 +62,8 @@ class MemoryTransaction(UnitOfWork, UniqueMessages):
     ) -> None:
         self._preview = preview
         self._store = store
-        self.connection, self._publisher = connection, publisher
+        self.connection = connection
+        self._publisher = publisher
         self.watch = StatementWatch()
         self._published: list[tuple[Outgoing | _Change, Callable[[], bool]]] = []
         self._effects: list[tuple[Callable[[], None], Callable[[], bool]]] = []

@@ -229,7 +229,8 @@ async def _pauses(connection: Connection, place: Place) -> Sequence[GroupPause]:
     if (store := place.store) is None:
         return ()
     if store.pauses is None and not missing_data(store.broker):
-        store.pauses, store.hides_pauses = (), True
+        store.pauses = ()
+        store.hides_pauses = True
         with suppress(BrokerError, TimeoutError):
             async with asyncio.timeout(_STORE_PATIENCE), store.broker.connect() as opened:
                 await _pauses(opened, store)

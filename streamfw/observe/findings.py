@@ -57,7 +57,9 @@ def finding_of(
     queue: Depth, diagnosis: Diagnosis, late: float = LATE, command: Command = plain_command
 ) -> Finding | None:
     """Return what is wrong with the queue of a group, or None. `command` words the commands that it proposes."""
-    name, state, grave = f"{queue.name} ({queue.group})", diagnosis.state, not diagnosis.ok
+    name = f"{queue.name} ({queue.group})"
+    state = diagnosis.state
+    grave = not diagnosis.ok
     if queue.left_behind_by:
         return Finding("left behind", f"Messages of {name} are left behind", _why_left_behind(queue, command), grave)
     if queue.log is not None and queue.log.gap and not queue.log.fault:
@@ -131,7 +133,8 @@ def _why_left_behind(queue: Depth, command: Command) -> str:
 
 
 def _of_stopped(queue: Depth, diagnosis: Diagnosis, command: Command) -> Finding | None:
-    title, grave = f"{queue.name} ({queue.group}) is stopped", not diagnosis.ok
+    title = f"{queue.name} ({queue.group}) is stopped"
+    grave = not diagnosis.ok
     wait = outbox_wait(queue.name)
     if wait is not None and queue.group == RELAY and queue.waiting:
         return Finding(wait.state, wait.title, f"{_backlog(queue)} {wait.advice}", grave)

@@ -62,7 +62,8 @@ def _label(
 ) -> None:
     if record.name != "streamfw.handler" and str(record.name).partition(".")[0] == "streamfw":
         return  # The other loggers of streamfw name their subscriber themselves.
-    fields, origin = vars(record), subscriber
+    fields = vars(record)
+    origin = subscriber
     fields.setdefault("subscriber", subscriber)
     if case is not None:
         fields.setdefault("case", case)

@@ -122,7 +122,8 @@ async def is_left_behind(queue: QueueStatus, broker: Broker, connection: Connect
 
 def advice_for(queue: QueueStatus, own_groups: Sequence[str], command: Command = plain_command) -> str:
     """Return how an app with `own_groups` at this name takes the messages over, in whole sentences."""
-    name, group = one_line(queue.name), one_line(queue.group)
+    name = one_line(queue.name)
+    group = one_line(queue.group)
     if queue.group in own_groups:
         return (
             "If another program or an earlier release reads them for this group, leave them to it. "

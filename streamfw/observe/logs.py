@@ -78,7 +78,8 @@ class SubscriberLog:
     """Logs for one subscriber. Records begin with its name and have its fields."""
 
     def __init__(self, where: str, subscription: Subscription) -> None:
-        self._where, self._attempts = where, subscription.attempts
+        self._where = where
+        self._attempts = subscription.attempts
         self._dead_letter = subscription.dead_letter
         self._facts = {"subscriber": where, "source": subscription.name, "group": subscription.group}
         self._kinds: dict[tuple[str, str], int] = {}
@@ -98,24 +99,30 @@ class SubscriberLog:
         identity = one_line(message.message_id)
         args: tuple[object, ...]
         if isinstance(outcome, Reject):  # the server may decide where it goes
-            level, text = logging.ERROR, "message %s is rejected (attempt %s): %s"
+            level = logging.ERROR
+            text = "message %s is rejected (attempt %s): %s"
             args = (identity, self._attempt(message), outcome.reason or "the handler gave no reason")
         elif isinstance(outcome, DeadLetter):
-            level, text = logging.ERROR, "message %s goes to %s (attempt %s): %s"
+            level = logging.ERROR
+            text = "message %s goes to %s (attempt %s): %s"
             args = (identity, one_line(self._dead_letter or ""), self._attempt(message), outcome.reason)
         elif isinstance(outcome, Ack) and error is None:
-            level, text = logging.WARNING, _ACK_IN_GROUP
+            level = logging.WARNING
+            text = _ACK_IN_GROUP
             args = (identity,)
         elif error is None:
             return  # the handler asked for a retry or drop, so it is no news
         elif isinstance(outcome, Retry):
-            level, text = logging.WARNING, "message %s failed (attempt %s), and is tried again in %.3g s: %s"
+            level = logging.WARNING
+            text = "message %s failed (attempt %s), and is tried again in %.3g s: %s"
             args = (identity, self._attempt(message), outcome.after or 0.0, summary_of(error, MOST_TEXT))
         elif isinstance(outcome, Alone):
-            level, text = logging.WARNING, "the batch of message %s failed, so its messages run again one by one: %s"
+            level = logging.WARNING
+            text = "the batch of message %s failed, so its messages run again one by one: %s"
             args = (identity, summary_of(error, MOST_TEXT))
         elif isinstance(outcome, Drop):
-            level, text = logging.ERROR, "message %s failed (attempt %s), and is discarded: %s"
+            level = logging.ERROR
+            text = "message %s failed (attempt %s), and is discarded: %s"
             args = (identity, self._attempt(message), summary_of(error, MOST_TEXT))
         else:
             return  # on_error= acknowledges it
@@ -131,7 +138,8 @@ class SubscriberLog:
         place = place_of(error)
         count = self._count(type(error).__qualname__, place)
         if place:
-            text, args = f"{text} (at %s)", (*args, f"{place}, {count} times" if count > 1 else place)
+            text = f"{text} (at %s)"
+            args = (*args, f"{place}, {count} times" if count > 1 else place)
         wanted = count == 1 or (logger.isEnabledFor(logging.DEBUG) and _TOLD not in vars(error))
         shown = None
         if wanted and place:
@@ -142,7 +150,8 @@ class SubscriberLog:
     def _count(self, error_type: str, place: str) -> int:
         """Count a failure, and return the number of its kind. 0: there are too many kinds to count this one."""
         if (now := time.monotonic()) >= self._forget_at:
-            self._kinds, self._forget_at = {}, now + _REMEMBERED
+            self._kinds = {}
+            self._forget_at = now + _REMEMBERED
         kind = error_type, place
         if kind in self._kinds or len(self._kinds) < _KINDS:
             self._kinds[kind] = self._kinds.get(kind, 0) + 1
@@ -185,7 +194,8 @@ class SubscriberLog:
             facts["case"] = case
             where += f", case {case}"
         if message is not None and (task := task_in(message.name, message.body)) is not None:
-            facts["task"], where = task, f"{where}, task {one_line(task)}"
+            facts["task"] = task
+            where = f"{where}, task {one_line(task)}"
         if error is not None:
             facts["error_type"] = type(error).__qualname__
         logger.log(level, f"%s: {text}", where, *args, extra=facts | more, exc_info=shown, stacklevel=3)

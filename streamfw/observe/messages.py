@@ -153,7 +153,8 @@ def error_of(letter: Message) -> str:
 
 def origin_of(letter: Message) -> str:
     """Return the name and group that a dead letter came from."""
-    origin, group = text_of(letter, ORIGIN), text_of(letter, ORIGIN_GROUP)
+    origin = text_of(letter, ORIGIN)
+    group = text_of(letter, ORIGIN_GROUP)
     return f"{origin} (group {group})" if group else origin
 
 

@@ -60,7 +60,8 @@ class Histogram:
 
     def read(self) -> Distribution:
         """Return the current counts."""
-        total, buckets = 0, list[tuple[float, int]]()
+        total = 0
+        buckets = list[tuple[float, int]]()
         for bound, count in zip((*BOUNDS, float("inf")), tuple(self._counts), strict=True):
             total += count
             buckets.append((bound, total))
@@ -145,7 +146,8 @@ def collect(app: AppSnapshot) -> list[Metric]:
 
 def _of_subscribers(app: AppSnapshot) -> Iterator[Metric]:
     for one in app.subscribers:
-        name, group = one.subscription.name, one.subscription.group
+        name = one.subscription.name
+        group = one.subscription.group
         labels = {"subscriber": one.handler, "name": name, "group": group, "broker": one.broker}
         if one.running or one.paused:
             yield _known("subscriber_paused", labels, int(one.paused))

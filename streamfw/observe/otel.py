@@ -54,7 +54,8 @@ class _Setter(Setter[dict[str, str]]):
         carrier[key] = value
 
 
-_GETTER, _SETTER = _Getter(), _Setter()
+_GETTER = _Getter()
+_SETTER = _Setter()
 
 
 class _Current:
@@ -97,7 +98,8 @@ class OtelTracer:
         attributes["messaging.consumer.group.name"] = subscriber.group
         attributes["code.function.name"] = subscriber.subscriber
         # The parent is the publish, whatever span is current. Its baggage continues.
-        context, links = Context(), []
+        context = Context()
+        links = []
         if isinstance(message, MessageBatch):
             attributes["messaging.batch.message_count"] = len(message.messages)
             links = list(self._links(message.messages))

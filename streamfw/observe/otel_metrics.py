@@ -68,7 +68,8 @@ class _Reading:
             found: dict[str, list[Metric]] = {}
             for metric in self._app.metrics():
                 found.setdefault(metric.name, []).append(metric)
-            self._found, self._until = found, now + _FRESH
+            self._found = found
+            self._until = now + _FRESH
         return self._found
 
 

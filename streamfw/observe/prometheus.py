@@ -60,7 +60,8 @@ def _family(metric: Metric) -> Family:
 
 
 def _add(family: Family, metric: Metric) -> None:
-    labels, value = list(metric.labels.values()), metric.value
+    labels = list(metric.labels.values())
+    value = metric.value
     if isinstance(family, HistogramMetricFamily) and isinstance(value, Distribution):
         buckets = [("+Inf" if bound == float("inf") else str(bound), count) for bound, count in value.buckets]
         family.add_metric(labels, buckets, value.sum)

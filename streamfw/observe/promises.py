@@ -176,7 +176,8 @@ def _declared(broker: Broker, subscription: Subscription) -> Sequence[Exemption]
 
 def _implied(can: Capabilities, subscription: Subscription, process_local: bool) -> Iterator[Exemption]:
     """Yield the exceptions that hold on any broker."""
-    source, permits = subscription.source, subscription.permits
+    source = subscription.source
+    permits = subscription.permits
     if process_local:
         yield IN_MEMORY
     if is_broadcast(subscription.name):

@@ -45,7 +45,9 @@ class Replicas:
             for one in report.activity.subscribers
         }
         succeeded = [replica for replica in now.keys() & self._last.keys() if self._has_succeeded(replica, now)]
-        before, self._succeeded_beside, self._last = self._succeeded_beside, {}, now
+        before = self._succeeded_beside
+        self._succeeded_beside = {}
+        self._last = now
         failing = [replica for replica, one in now.items() if one.diagnosis and one.diagnosis.fails_all]
         for replica in failing:
             others = set[_Replica]()

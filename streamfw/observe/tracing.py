@@ -162,7 +162,8 @@ class Observation:
     """What to observe of an app's handlers and publishes. Decided at build."""
 
     def __init__(self, tracer: Tracer[Any] | None, durations: bool) -> None:
-        self._tracer, self._durations = tracer, durations
+        self._tracer = tracer
+        self._durations = durations
 
     def around_publishes(self, facts: BrokerFacts) -> Callable[[NextPublish], NextPublish]:
         """Return the wrapper for the publishes of a broker."""

@@ -31,7 +31,8 @@ class Database(Orm):
 
     def __init__(self, alias: str = "default", store: str | None = None) -> None:
         super().__init__(store)
-        self.name, self._alias = f"Django database {alias}", alias
+        self.name = f"Django database {alias}"
+        self._alias = alias
         self._idle: list[BaseDatabaseWrapper] = []
 
     def check(self, use: ComponentUse) -> Iterable[str]:

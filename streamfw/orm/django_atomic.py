@@ -33,7 +33,8 @@ class AtomicLoan(Loan):
     """An ``atomic()`` block on `connection`. `give_back` receives the connection after the block has ended."""
 
     def __init__(self, connection: BaseDatabaseWrapper, give_back: Callable[[BaseDatabaseWrapper], None]) -> None:
-        self._connection, self._give_back = connection, give_back
+        self._connection = connection
+        self._give_back = give_back
         self._atomic = transaction.atomic(using=connection.alias)
         self.watch = StatementWatch()
         self._earlier_hooks: list[int] = []  # their number before each call
@@ -41,7 +42,8 @@ class AtomicLoan(Loan):
     @contextmanager
     def _in_this_thread(self) -> Generator[None, None, None]:
         alias = self._connection.alias
-        own, connections[alias] = connections[alias], self._connection
+        own = connections[alias]
+        connections[alias] = self._connection
         try:
             yield
         finally:

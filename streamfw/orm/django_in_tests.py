@@ -32,7 +32,8 @@ class SavepointLoan(AtomicLoan):
 
     def __init__(self, alias: str, host: Host) -> None:
         super().__init__(connections[alias], lambda connection: None)
-        self._atomic, self._host = _OfHandler(alias, savepoint=True, durable=False), host
+        self._atomic = _OfHandler(alias, savepoint=True, durable=False)
+        self._host = host
         self._hooks_of_test = len(self._connection.run_on_commit)
 
     def _end(self, commit: bool) -> None:

@@ -43,9 +43,11 @@ class SessionLoan(Loan):
     _connection_class = LentConnection
 
     def __init__(self, maker: Maker, blocking: bool) -> None:
-        self._maker, self._blocking = maker, blocking
+        self._maker = maker
+        self._blocking = blocking
         self._run = in_handler_thread if blocking else util.greenlet_spawn
-        self._stack, self.watch = ExitStack(), StatementWatch()
+        self._stack = ExitStack()
+        self.watch = StatementWatch()
         # Each with the context variables of its handler, and its `StatementWatch.point`.
         self._flushed: list[tuple[Session, Context, Callable[[], bool]]] = []
         self._session: Session | None = None  # while its handler runs
@@ -68,7 +70,8 @@ class SessionLoan(Loan):
         # A listener of `engine_connect` may have begun a transaction, or rolled one back.
         self._transaction: Transaction = connection.get_transaction() or connection.begin()
         connection.rolled_back = False
-        self.driver, self._adapter = connection.connection.driver_connection, connection.connection.dbapi_connection
+        self.driver = connection.connection.driver_connection
+        self._adapter = connection.connection.dbapi_connection
         self._stack.callback(self._discard_if_lost)
         self._on_asyncpg = connection.dialect.driver == "asyncpg"
         if self._on_asyncpg and not private.ASYNCPG_ADAPTER.problem:
@@ -81,7 +84,8 @@ class SessionLoan(Loan):
         """Begin a savepoint on the connection of a blocking test."""
         self._bind = self._connection = cast(LentConnection, connection)
         self._transaction = connection.begin_nested() if connection.in_transaction() else connection.begin()
-        self.driver, self._adapter = connection.connection.driver_connection, connection.connection.dbapi_connection
+        self.driver = connection.connection.driver_connection
+        self._adapter = connection.connection.dbapi_connection
         self._stack.callback(self._transaction.close)
         follow(connection, self.watch, self._stack)
 
@@ -135,7 +139,9 @@ class SessionLoan(Loan):
         for name, method in (("begin", self._begin), ("close", self._close)):
             vars(plain)[name] = partial(method, plain)
             self._stack.callback(vars(plain).pop, name, None)  # a cycle would leave the session to the collector
-        self._session, self._read_later, self._joined = plain, False, set()
+        self._session = plain
+        self._read_later = False
+        self._joined = set()
         bound = partial(
             handler,
             *(session if one is SESSION else one for one in args),
@@ -150,12 +156,14 @@ class SessionLoan(Loan):
         except InvalidRequestError as raised:
             result = raised
         finally:
-            self._session, self._failed = None, plain
+            self._session = None
+            self._failed = plain
         return self._flush(plain, result)
 
     def _begin(self, session: Session, nested: bool = False) -> SessionTransaction:
         """SQLAlchemy would send ``SAVEPOINT`` only with its own next statement."""
-        early, self._begun_early = self._begun_early, None
+        early = self._begun_early
+        self._begun_early = None
         if not nested and early is not None and early is session.get_transaction():
             return early
         transaction = type(session).begin(session, nested=nested)
@@ -177,7 +185,8 @@ class SessionLoan(Loan):
         except InvalidRequestError as raised:
             result = raised
         finally:
-            self._session, self._failed = None, session
+            self._session = None
+            self._failed = session
         return await util.greenlet_spawn(self._flush, session, result)
 
     def _flush(self, session: Session, result: object) -> object:
@@ -238,7 +247,8 @@ class SessionLoan(Loan):
             self._stack.callback(self._transaction.close)
         if not self._transaction.is_active and not self._connection.invalidated:
             self._connection.rollback()
-            self._transaction, self._connection.rolled_back = self._connection.begin(), False
+            self._transaction = self._connection.begin()
+            self._connection.rolled_back = False
 
     def own_error(self, error: Exception) -> Exception:
         """See `Loan.own_error`. asyncpg's errors pass through SQLAlchemy's adapter first."""

@@ -43,7 +43,8 @@ class Addresses:
     """
 
     def __init__(self, queue: str, origin: Origin, aliases: Sequence[str], store: Callable[[], Connection]) -> None:
-        self._queue, self._store = queue, store
+        self._queue = queue
+        self._store = store
         self._me = KnownRelay(origin.app, origin.target, aliases)
         given = [origin.target, *(one for one in aliases if "://" in one)]
         self._derived = list(dict.fromkeys([*given, *(part for one in given for part in parts_of(one))]))
@@ -71,7 +72,8 @@ class Addresses:
             used = await table.used(self._queue)
         except BrokerRefused as error:
             self._warn(error)
-            used, self._is_noted = (), True
+            used = ()
+            self._is_noted = True
         served = [one.target for one in used if one.target and serves(self._me, Origin(one.app, one.target))]
         running = [one.target for one in used if one.alive and same_broker(one.target, self._me.target)]
         # An app with the servers a and b may have stored a key under a, which an app with b alone must find.

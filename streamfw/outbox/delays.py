@@ -50,7 +50,8 @@ class Delays:
             waited = now - (published_at(rows[place]) or now)
             cut = waited if waited > _PROMPT else 0.0
             if message.key is not None:
-                key, cut = hash(message.key), max(0.0, waited - _PROMPT - _LEAD)
+                key = hash(message.key)
+                cut = max(0.0, waited - _PROMPT - _LEAD)
                 last, at = earlier.get(key) or self._sent.get(key) or (cut, now)
                 cuts[place] = cut = min(cut, last + max(0.0, now - at - _LEAD))
                 earlier[key] = cut, now

@@ -92,7 +92,10 @@ class Held:
         send: Callable[[Sequence[Message]], Awaitable[list[Answer]]],
         task: str,
     ) -> None:
-        self._outbox, self._sharing, self._store, self._send = outbox, sharing, store, send
+        self._outbox = outbox
+        self._sharing = sharing
+        self._store = store
+        self._send = send
         self._trouble = Trouble(logging.getLogger("streamfw"), task)
         self._token = secrets.randbits(30) | 1
         self._names: dict[str, HeldName] = {}  # by lane
@@ -126,18 +129,23 @@ class Held:
 
     async def run(self, longest: float) -> None:
         """Send held rows until `stop`. While there are some, two looks are at most `longest` seconds apart."""
-        pause, has_failed = longest, False
+        pause = longest
+        has_failed = False
         while not self._stopping:
             if not self._woken and pause >= longest and not (self._filled or has_failed):
                 await self._signal.wait()
             elif not self._woken:
                 await self._signal.wait_for(pause if has_failed else min(pause, max(self._until_retry(), _SOON)))
-            self._woken, began = False, time.monotonic()
+            self._woken = False
+            began = time.monotonic()
             try:
-                is_busy, has_failed = not self._stopping and await self._go_through(), False
+                is_busy = not self._stopping and await self._go_through()
+                has_failed = False
             except BrokerError as error:
                 self._trouble.failed(error)
-                self.reason, is_busy, has_failed = self._trouble.text, False, True
+                self.reason = self._trouble.text
+                is_busy = False
+                has_failed = True
             pause = _SOON if is_busy else min(2 * pause, longest)
             await self._rest(min(time.monotonic() - began, 1.0))
 
@@ -181,7 +189,8 @@ class Held:
 
     async def _survey(self, targets: Sequence[str]) -> bool:
         """Look at both ends of each queue. Return whether there are new rows."""
-        rows, now = await self._listed(targets, 1), time.monotonic()
+        rows = await self._listed(targets, 1)
+        now = time.monotonic()
         firsts = {row.lane: row.id for row in reversed(rows)}
         self._filled = set(firsts)
         self._names = {lane: one for lane, one in self._names.items() if lane in firsts or one.is_for_others(now)}
@@ -205,10 +214,12 @@ class Held:
 
     async def _choose(self, sweep: _Sweep) -> list[_Row]:
         """Return the rows for the next call."""
-        now, batch = time.monotonic(), self._outbox.batch
+        now = time.monotonic()
+        batch = self._outbox.batch
         closed = sweep.refused | {lane for lane, name in self._names.items() if not name.is_open(now)}
         wanted = sum(self._names[lane].room if lane in sweep.proven else 1 for lane in self._filled - closed)
-        size, most = int(min(wanted, batch)), max(batch, _WINDOW)
+        size = int(min(wanted, batch))
+        most = max(batch, _WINDOW)
         while size:
             rows = (await self._listed(sweep.targets, size, self._passed(closed)))[:size]
             if (chosen := self._one_call(rows, closed, sweep.proven)) or len(rows) < size or size == most:
@@ -257,7 +268,8 @@ class Held:
     async def _try(self, rows: Sequence[_Row], sweep: _Sweep) -> None:
         """Send rows, and note the answers. Each try of a full queue leaves a copy in the other queues, so the pause
         after it holds for all relays. During another relay's pause, the last refusal counts again."""
-        name, pause = self._name(rows[0].lane), f"{rows[0].lane} try"
+        name = self._name(rows[0].lane)
+        pause = f"{rows[0].lane} try"
         if (error := name.full) is not None and not await self._store.take_turn(pause, self._token, 0.0):
             self._note_answers([(rows[0], error)], sweep)
             return
@@ -275,7 +287,8 @@ class Held:
     async def _search(self, lane: str, sweep: _Sweep) -> None:
         """Send rows behind the oldest one of a refused lane, singly, until one is refused. The next search continues
         behind that row."""
-        name, waiting_keys = self._names[lane], set[str]()
+        name = self._names[lane]
+        waiting_keys = set[str]()
         rows = await self._listed(sweep.targets, _WINDOW, self._passed(self._names) - {lane})
         for row in rows[:_WINDOW]:
             if row.lane == lane and row.id > max(name.first, name.searched) and row.key not in waiting_keys:

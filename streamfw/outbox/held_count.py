@@ -58,12 +58,16 @@ class HeldCount:
             self._counts.update(counts)
             self._added += counts.total()
         else:
-            self._counts, self._added, self._counted_at, self._is_outdated = counts, 0, time.monotonic(), False
+            self._counts = counts
+            self._added = 0
+            self._counted_at = time.monotonic()
+            self._is_outdated = False
         self._newest = max([self._newest, *(newest for _, _, newest in found)])
         return found
 
     def _is_worth_counting(self) -> bool:
-        total, age = self._counts.total(), time.monotonic() - self._counted_at
+        total = self._counts.total()
+        age = time.monotonic() - self._counted_at
         if self._is_outdated and age * _PER_SECOND >= total:
             return True
         return self._added * _PER_CHANGE >= total or age >= _OLDEST or 0 in self._counts.values()

@@ -59,7 +59,8 @@ class HeldName:
     """
 
     def __init__(self, backoff: Backoff, grace: float) -> None:
-        self._backoff, self._grace = backoff, grace
+        self._backoff = backoff
+        self._grace = grace
         self.refusal: Refusal | None = None
         self._last: Refusal | None = None  # also after it has ended
         self._tries = self.first = self.searched = 0
@@ -87,29 +88,36 @@ class HeldName:
 
     def note_first(self, row_id: int, now: float) -> bool:
         """Note the oldest row. Return whether something else than this relay has removed the former one."""
-        former, self.first = self.first, row_id
+        former = self.first
+        self.first = row_id
         if not 0 < former < row_id:
             return False
         if self.refusal is not None and self.is_for_others(now):
-            self.refusal, self.retry_at = self.refusal._replace(since=now), now + self._grace
+            self.refusal = self.refusal._replace(since=now)
+            self.retry_at = now + self._grace
         else:
-            self.refusal, self._tries = None, 0
+            self.refusal = None
+            self._tries = 0
         return True
 
     def accepted(self) -> None:
         """Note a call in which the broker has accepted rows."""
-        self.refusal, self._tries, self.first = None, 0, 0
+        self.refusal = None
+        self._tries = 0
+        self.first = 0
         self.room *= 2
 
     def refused(self, error: PublishError, now: float) -> None:
         """Note a refusal, and set the time of the next try."""
-        earlier, last = self.refusal, self._last
+        earlier = self.refusal
+        last = self._last
         if earlier is None and last is not None and is_full(last.error) and now < last.at + self._grace:
             earlier = last  # a slow consumer makes room now and then, but its queue stays full
         since = now if earlier is None else earlier.since
         has_grace = is_left(error) and now < since + self._grace
         if self.refusal is None:
-            self.searched, self._search_at = 0, now + SEARCH_AFTER
+            self.searched = 0
+            self._search_at = now + SEARCH_AFTER
         self.refusal = self._last = Refusal(error, since, now, has_grace or not is_of_name(error))
         if is_full(error):
             self.room = 1

@@ -22,7 +22,8 @@ class Leftovers(Component):
     name = "outbox"
 
     def __init__(self, app: str) -> None:
-        self._app, self._stopped = app, Signal()
+        self._app = app
+        self._stopped = Signal()
         self._sharing: Sharing | None = None
 
     async def begin(self, app: RunningApp) -> None:

@@ -188,10 +188,12 @@ def row_of(
     if message.unique is not None and not waiting:
         why = "a unique message cannot go through the outbox: set `store`, or publish it outside of the transaction"
         raise Rejected(why, name=message.name, message_id=message.message_id)
-    tombstone, delay = message.body is TOMBSTONE, 0.0 if waiting else message.delay
+    tombstone = message.body is TOMBSTONE
+    delay = 0.0 if waiting else message.delay
     may_lack_reader = not message.kept or message.is_reply or message.allow_unroutable
     if stamped or waiting or delay or message.priority or tombstone or may_lack_reader:
-        at, identity = time.time() if delay else 0.0, message.message_id if waiting else None
+        at = time.time() if delay else 0.0
+        identity = message.message_id if waiting else None
         unique = None if message.unique is None else (message.unique.key, message.unique.if_waiting == "replace")
         stamp = new_stamp() if stamped else ""
         options = msgspec.json.encode(

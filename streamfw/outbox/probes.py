@@ -54,7 +54,8 @@ class Probes:
             else:
                 usual.append(place)
         for places in careful.values():
-            sent, refusal = 0, None
+            sent = 0
+            refusal = None
             while sent < len(places) and refusal is None:
                 refusal = await call(places[sent : 2 * sent + 1])
                 sent = 2 * sent + 1

@@ -66,7 +66,9 @@ class Reach:
     """
 
     def __init__(self, task: str, connection: Callable[[], Connection], every: float) -> None:
-        self._task, self._connection, self._every = task, connection, every
+        self._task = task
+        self._connection = connection
+        self._every = every
         self._calls: dict[asyncio.Timeout, float] = {}  # with their beginnings
         self._answered_at = self._failed_at = self._rests_until = 0.0
         self._error = ""
@@ -90,9 +92,12 @@ class Reach:
         finally:
             self._calls.pop(bound, None)
         if all(map(is_outage, answers)):
-            self._failed_at, self._error = time.monotonic(), str(answers[0])
+            self._failed_at = time.monotonic()
+            self._error = str(answers[0])
         else:
-            self._answered_at, self._failed_at, self._relapses = time.monotonic(), 0.0, 0
+            self._answered_at = time.monotonic()
+            self._failed_at = 0.0
+            self._relapses = 0
         return answers
 
     async def look(self, sharing: Sharing, turns: HeldRows, is_paused: bool) -> None:
@@ -147,12 +152,16 @@ class Reach:
         if not (answers := await self._answers()):
             self._rests_until = 0.0  # the check sees this fault
         if answers and time.monotonic() >= self._rests_until:
-            self._failed_at, self.reason, sharing.stand_in = 0.0, None, None
+            self._failed_at = 0.0
+            self.reason = None
+            sharing.stand_in = None
             logger.info("%s: the broker answers, so this process takes part again", self._task)
         elif able := await _able(sharing, turns):
             await sharing.leave_to(able[0])
         else:
-            self._failed_at, self.reason, sharing.stand_in = time.monotonic(), None, None
+            self._failed_at = time.monotonic()
+            self.reason = None
+            sharing.stand_in = None
             logger.info("%s: no other relay reaches the broker, so this process takes part again", self._task)
 
     @property

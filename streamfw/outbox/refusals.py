@@ -40,7 +40,8 @@ class Refusals:
             refused.pop((message.name, message.message_id), None)
             if answer is not None and len(refused) < _SAMPLE:
                 refused[message.name, message.message_id] = now + pause + _SLOW
-        self._refused, self._until = refused, max(refused.values(), default=0.0)
+        self._refused = refused
+        self._until = max(refused.values(), default=0.0)
         if any(answers):
             self._trouble.failed(next(filter(None, answers)))
         elif not refused:
@@ -48,7 +49,8 @@ class Refusals:
 
     def forget(self) -> None:
         """Note that other processes have taken the refused messages."""
-        self._refused, self._until = {}, 0.0
+        self._refused = {}
+        self._until = 0.0
         self._trouble.worked()
 
     def reason(self) -> str | None:

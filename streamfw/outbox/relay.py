@@ -55,10 +55,13 @@ class Relay(Component):
 
     def __init__(self, outbox: Outbox, store: Broker, broker: str, origin: Origin | None, forward: Forward) -> None:
         self.name = f"relay_{broker}"
-        self._outbox, self._store, self._broker = outbox, store, broker
+        self._outbox = outbox
+        self._store = store
+        self._broker = broker
         self._delays = Delays(partial(forward, broker=broker, ordered=True))
         self._origin = origin if store.offers(RelayStore) else None
-        self._queue, self._group = queue_of(broker), outbox.group
+        self._queue = queue_of(broker)
+        self._group = outbox.group
         self._task = f"relaying the outbox to broker {broker!r}"
         self._refusals = Refusals(self._task)
         self._sorting = Trouble(logger, f"sorting the messages of {self._queue!r}")
@@ -72,7 +75,8 @@ class Relay(Component):
 
     def subscribers(self) -> list[Declaration]:
         """Return the subscriber of the common queue, and that of the target's own queue."""
-        outbox, store = self._outbox, OutboxSources.of(self._store)
+        outbox = self._outbox
+        store = OutboxSources.of(self._store)
         common = common_source(outbox, self._store, self._broker)
         found = [self._subscriber(common, outbox.group, sorts=True)]
         if self._origin is not None and self._origin.target:
@@ -254,16 +258,19 @@ class Relay(Component):
             answer = answers.get(place)
             pause: float | None = 0.0
             if place in answers and not isinstance(answer, PublishError):
-                fates[place], tried[place] = answer, None
+                fates[place] = answer
+                tried[place] = None
             elif row.key in pauses:
                 fates[place] = Retry(pauses[row.key])
             elif not isinstance(answer, PublishError):
                 fates[place] = Move(behind[place])
             elif sharing is not None and is_of_name(answer):
-                fates[place], tried[place] = Move(sharing.held_queue(row, is_left(answer))), None
+                fates[place] = Move(sharing.held_queue(row, is_left(answer)))
+                tried[place] = None
             else:
                 pause = self._pause_after(row, answer)
-                fates[place], tried[place] = Retry(pause), answer
+                fates[place] = Retry(pause)
+                tried[place] = answer
             if answer is not None and row.key is not None:
                 pauses.setdefault(row.key, pause)
         self._refusals.note([rows[place] for place in tried], list(tried.values()), self._outbox.backoff.max)

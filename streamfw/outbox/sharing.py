@@ -72,7 +72,10 @@ class Sharing:
     """
 
     def __init__(self, store: Connection, common: str, me: KnownRelay) -> None:
-        self._store, self.registry, self._common, self._me = store, RelayStore.of(store).relays(), common, me
+        self._store = store
+        self.registry = RelayStore.of(store).relays()
+        self._common = common
+        self._me = me
         self._trouble = Trouble(logging.getLogger("streamfw"), f"finding a relay for all messages of {common!r}")
         self.queue = queue_to(common, me)
         self._adopted = False
@@ -260,7 +263,9 @@ class Sharing:
                 strays.append(origin)
                 if self._may_be_meant(origin, owners):
                     stranded = origin.advice("Outbox")
-        self.strays, self.stranded, self._adopted = strays, stranded, True
+        self.strays = strays
+        self.stranded = stranded
+        self._adopted = True
         if strays:
             self._trouble.failed("; ".join(one.advice("Outbox") for one in strays[:3]))
         else:

@@ -121,15 +121,20 @@ class Tracked(Sender):
         in_memory: bool = False,
         aliases: Sequence[str] = (),
     ) -> None:
-        self._store, self._names, self._again, self._in_memory = store, frozenset(names), again, in_memory
+        self._store = store
+        self._names = frozenset(names)
+        self._again = again
+        self._in_memory = in_memory
         self._given_store = store
         self._targets: dict[str, _Target] = {}
-        self._aliases, self._app_name = aliases, UNNAMED
+        self._aliases = aliases
+        self._app_name = UNNAMED
         self._outboxes: Collection[str] = ()
         self._delayed: Collection[str] = ()
         self._reading = Trouble(logger, "reading tracked messages")
         self._acknowledger: Acknowledger | None = None
-        self._waiting, self._oldest = 0, 0.0
+        self._waiting = 0
+        self._oldest = 0.0
         self._sends = 0
         self._active = False
         self._app: RunningApp
@@ -147,7 +152,9 @@ class Tracked(Sender):
     def attach(self, app_name: str, outboxes: Collection[str], delayed: Collection[str] = ()) -> None:
         """Note the app that publishes, the store of its outbox, and the brokers whose `delayed` messages wait there.
         Called at build."""
-        self._app_name, self._outboxes, self._delayed = app_name, outboxes, delayed
+        self._app_name = app_name
+        self._outboxes = outboxes
+        self._delayed = delayed
 
     # -- as a component
 
@@ -169,7 +176,8 @@ class Tracked(Sender):
             yield f"{name!r} is a broadcast, which nobody acknowledges: remove it from the names"
         yield from (wrong := list(alias_mistakes(self._aliases)))
         for name, broker in use.brokers.items() if use.publishes and not wrong else ():
-            target, address = self._targets[name], target_of(broker, self._app_name)
+            target = self._targets[name]
+            address = target_of(broker, self._app_name)
             target.sender = KnownRelay(self._app_name, address, spelt(self._aliases))
             target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
         groups: dict[tuple[str, str], str] = {}
@@ -183,7 +191,8 @@ class Tracked(Sender):
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
-        self._app, self._tracked = app, TrackedStore.of(app.connection(self._store)).tracked()
+        self._tracked = TrackedStore.of(app.connection(self._store)).tracked()
+        self._app = app
         self._active = self._tracked.durable or self._in_memory
         self._acknowledger = None
         if self._active:
@@ -260,7 +269,8 @@ class Tracked(Sender):
                 return await call_next(message)
             stamp = new_stamp()
             message.headers = message.headers.merged({TRACKED: stamp, STAMP: stamp})
-            row, due = row_of(message, broker), message.delay + self._again
+            row = row_of(message, broker)
+            due = message.delay + self._again
             prompt_until = asyncio.get_running_loop().time() + _PROMPT * self._again
             try:
                 if unit is not None and self._is_of(unit, self._store):
@@ -320,7 +330,8 @@ class Tracked(Sender):
                 due = await self._due(target)
                 target.is_looking = False
                 target.unsent += due
-            batch, target.unsent = target.unsent[:_GROUP], target.unsent[_GROUP:]
+            batch = target.unsent[:_GROUP]
+            target.unsent = target.unsent[_GROUP:]
             target.bytes = sum(map(_size, target.unsent))
             prompt_until = target.prompt_until
             if not target.unsent:

@@ -38,7 +38,10 @@ class OutboxUnit(UnitOfWork):
     ) -> None:
         self._stamped = stamped
         self._waiting = waiting
-        self._outbox, self.store, self._broker, self._origin = outbox, store, broker, origin
+        self._outbox = outbox
+        self.store = store
+        self._broker = broker
+        self._origin = origin
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""

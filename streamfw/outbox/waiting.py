@@ -70,7 +70,8 @@ class Waiting(msgspec.Struct, frozen=True):
                 message.unique.replaced = tuple(one[_PREFIX:] for one in row.unique.replaced)
         for message, error in zip(messages, answers, strict=False):
             if error is not None:
-                error.name, error.message_id = message.name, message.message_id
+                error.name = message.name
+                error.message_id = message.message_id
         return answers
 
     async def _address_of(self, message: Outgoing, store: Connection | UnitOfWork) -> str:
@@ -85,7 +86,9 @@ class Waiting(msgspec.Struct, frozen=True):
     def _row(self, message: Outgoing, address: str, stamped: bool) -> Outgoing:
         row = row_of(message, self.broker, self.origin, waiting=True, stamped=stamped)
         queue, prefix = self.place(address, message.name)
-        row.name, row.message_id, row.delay = queue, prefix + message.message_id, message.delay
+        row.name = queue
+        row.message_id = prefix + message.message_id
+        row.delay = message.delay
         if (unique := message.unique) is not None:
             row.unique = Unique(prefix + unique.key, unique.if_waiting, unique.window)
         return row

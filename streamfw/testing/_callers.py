@@ -43,7 +43,10 @@ class CallerPublishes:
     """Adds committed messages to `expected` and `records`."""
 
     def __init__(self, app: App, watched: Sequence[Watched], expected: Expected, records: Outbox) -> None:
-        self._app, self._watched, self._expected, self._records = app, watched, expected, records
+        self._app = app
+        self._watched = watched
+        self._expected = expected
+        self._records = records
         self._calls: list[_Call] = []
         self._warned = False
 

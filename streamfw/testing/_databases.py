@@ -102,7 +102,8 @@ def on_test_database(name: str, named: Named) -> Broker:
     from streamfw.integrations.django.urls import in_memory, vendor_of
 
     assert named.alias is not None
-    path, database = f"brokers.{name}", settings.DATABASES[named.alias]
+    path = f"brokers.{name}"
+    database = settings.DATABASES[named.alias]
     if not has_test_database(named.alias):
         raise ConfigError(
             path,

@@ -23,7 +23,8 @@ def _without_worker(error: BaseException) -> BaseException:
 
 class _Expectation:
     def __init__(self, kinds: type[BaseException] | tuple[type[BaseException], ...], match: str | None) -> None:
-        self.kinds, self.pattern = kinds, match
+        self.kinds = kinds
+        self.pattern = match
         self.found: list[BaseException] = []
 
     def takes(self, error: BaseException) -> bool:
@@ -42,7 +43,8 @@ class Failures:
     """Errors that were not expected wait here to be raised. With `keep` False they are dropped."""
 
     def __init__(self, keep: bool, a_settle: str) -> None:
-        self._keep, self._a_settle = keep, a_settle
+        self._keep = keep
+        self._a_settle = a_settle
         self._pending: list[BaseException] = []
         self._expected: list[_Expectation] = []
 
@@ -61,7 +63,8 @@ class Failures:
 
     def take(self) -> list[BaseException]:
         """Return the waiting errors, which are seen now."""
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         return [_without_worker(error) for error in pending]
 
     def raise_pending(self) -> None:

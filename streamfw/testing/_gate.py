@@ -38,7 +38,9 @@ class Gate:
     def guard(self, source: Source, interruptible: bool) -> None:
         """Let `source` deliver only through the open gate. If its fetch is not `interruptible`, the one that is under
         way goes on, and its messages wait here."""
-        fetch, stop, is_stopped = source.fetch, source.stop, False
+        fetch = source.fetch
+        stop = source.stop
+        is_stopped = False
 
         async def passage() -> None:
             while not self._openings and not is_stopped:

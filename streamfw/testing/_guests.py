@@ -48,7 +48,8 @@ class Host(ABC):
     they store."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str | None = None) -> None:
-        self.loop, self._name = loop, name
+        self.loop = loop
+        self._name = name
         self._guests: dict[App, _Guest] = {}
 
     @abstractmethod
@@ -87,7 +88,11 @@ class Host(ABC):
 
 def _publishing_copy(app: App, name: str | None, places: Mapping[str, Place]) -> App:
     made = copy.copy(app)
-    made._lock, made._built, made._current, made._lifespan, made._outdated = SetupLock(), None, None, None, False
+    made._lock = SetupLock()
+    made._built = None
+    made._current = None
+    made._lifespan = None
+    made._outdated = False
     made._on_connect = lambda broker, connection: None
     made._brokers = app._brokers | {each: place.broker for each, place in places.items()}
     made._borrowed = {each: place.connection for each, place in places.items() if place.connection is not None}

@@ -36,8 +36,10 @@ class _Call:
     """A call with the context of its caller. `begins`: it begins a handler or its transaction."""
 
     def __init__(self, function: Callable[[], object], begins: bool) -> None:
-        self.function, self.begins = function, begins
-        self.slot, self.context = SLOT.get(None), copy_context()
+        self.function = function
+        self.begins = begins
+        self.slot = SLOT.get(None)
+        self.context = copy_context()
         self.future: Future[object] = Future()
 
 
@@ -70,7 +72,8 @@ class ThreadOfTest:
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:
         """Let the calling thread work for the app in `loop`."""
-        self._loop, self._thread = loop, threading.current_thread()
+        self._loop = loop
+        self._thread = threading.current_thread()
 
     @property
     def is_current(self) -> bool:
@@ -172,7 +175,9 @@ class ThreadOfTest:
     @asynccontextmanager
     async def held(self) -> AsyncGenerator[None, None]:
         """Keep the calls of other workers out, if the caller is a worker."""
-        slot, is_wanted, is_held = SLOT.get(None), True, False
+        slot = SLOT.get(None)
+        is_wanted = True
+        is_held = False
         if slot is None or slot in self._holders:
             yield
             return
@@ -200,7 +205,8 @@ class ThreadOfTest:
         """Wait until the thread has ended its call, or waits for handlers in it. Return False if it has done nothing
         since the last time. Then it does nothing before the next turn of the loop either."""
         with self._changed:
-            has_ended_call, self._has_ended_call = self._has_ended_call, False
+            has_ended_call = self._has_ended_call
+            self._has_ended_call = False
             is_busy = self._is_busy()
         if is_busy:
             self._watchers.append(watcher := self._loop.create_future())

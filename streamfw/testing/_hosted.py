@@ -46,7 +46,8 @@ class Hosted(TestApp, Executor):
         self, app: App, thread: ThreadOfTest, transaction: AnyTransactionFactory | None, **options: Any
     ) -> None:
         super().__init__(app, transaction=transaction and partial(self._in_transaction, transaction), **options)
-        self._thread, self._gate = thread, Gate()
+        self._thread = thread
+        self._gate = Gate()
 
     async def with_handlers(self, work: Awaitable[T]) -> T:
         """Await `work`, and let subscribers have messages meanwhile."""

@@ -145,7 +145,8 @@ def bind_state(built: Built, state: StateGiven) -> None:
     for one in built.handlers():
         for parameter, kind in one.compiled.states.items():
             if isinstance(state, Mapping):
-                value, mistake = state.get(kind), None if kind in state else f"state= has nothing under {kind!r}"
+                value = state.get(kind)
+                mistake = None if kind in state else f"state= has nothing under {kind!r}"
             else:
                 value, mistake = find_state(tuple(state), kind)
                 if mistake is not None:

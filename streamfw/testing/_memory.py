@@ -66,7 +66,8 @@ class RoutedStore(Store):
 
     def __init__(self, tables: TableRoutes) -> None:
         super().__init__()
-        self.routes, self.rows = Routes(), MemoryRows(tables)
+        self.routes = Routes()
+        self.rows = MemoryRows(tables)
         self.arrivals: dict[tuple[int, str], Arrival] = {}
         self._ends: Counter[str] = Counter()
 
@@ -103,7 +104,9 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
     ) -> None:
         super().__init__()
         self.real_url = real_url
-        self.name, self.transaction, self.routes = name, transaction, routes or TableRoutes()
+        self.name = name
+        self.transaction = transaction
+        self.routes = routes or TableRoutes()
         self._store = self.store = RoutedStore(self.routes)
         self.connection_type = StandInConnection
         self.logs: dict[Queue, list[Stored]] = {}
@@ -154,7 +157,8 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
         return bodies
 
     def new_connection(self) -> Connection:
-        self._connection, self._loop = StandInConnection(self, self._store), asyncio.get_running_loop()
+        self._connection = StandInConnection(self, self._store)
+        self._loop = asyncio.get_running_loop()
         self.uncommitted = Uncommitted(self.store, self._loop)
         return self._connection
 
@@ -227,7 +231,8 @@ class StandInConnection(MemoryConnection, SharedSources, JournalStore):
         self.require_open()
         queue = self._store.register(subscription.name, subscription.group)
         source = SourceWithFields(self, self._store, queue, subscription)
-        source.subscription, source.arrivals = subscription, self._stand_in.store.arrivals
+        source.subscription = subscription
+        source.arrivals = self._stand_in.store.arrivals
         self._sources.add(source)
         return source
 
@@ -269,7 +274,8 @@ class _StandInSource(Source):
     """A memory source with one partition, or with the test's transactions."""
 
     def __init__(self, inner: Source, subscription: Subscription, connection: StandInConnection) -> None:
-        self._inner, self._connection = inner, connection
+        self._inner = inner
+        self._connection = connection
         self._partition = 0 if subscription.ordered_by == "partition" else None
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:

@@ -74,7 +74,8 @@ class Observations(ABC):
         who = member_value(who)
         found: list[Received[Any]] = []
         for one in self._called(who):
-            source, codec = one.built.subscription.source, one.built.declaration.codec or self._codec
+            source = one.built.subscription.source
+            codec = one.built.declaration.codec or self._codec
             codec = ROWS if isinstance(source, QueueTable) and source.payload is None else codec
             decode = None if kind is None else codec.decoder(kind)
             for entry in one.entries[self._cleared_entries.get(one, 0) :]:

@@ -36,15 +36,18 @@ class _Hook:
     def __init__(
         self, publisher: Connection, loop: asyncio.AbstractEventLoop, caller: Any, messages: Sequence[Outgoing]
     ) -> None:
-        self._publisher, self._loop = publisher, loop
-        self.caller, self.messages = caller, messages
+        self._publisher = publisher
+        self._loop = loop
+        self.caller = caller
+        self.messages = messages
 
     def __call__(self) -> None:
         if self.messages:
             run_in(self._loop, self.send())
 
     async def send(self) -> None:
-        messages, self.messages = self.messages, ()
+        messages = self.messages
+        self.messages = ()
         for error in filter(None, await self._publisher.publish(messages) if messages else ()):
             raise error
 
@@ -53,7 +56,8 @@ class _EndOfSavepoint:
     """Takes the place of ``savepoint_commit`` of one connection, which Django calls after a rollback too."""
 
     def __init__(self, caller: Any) -> None:
-        self._caller, self._commit = caller, caller.savepoint_commit
+        self._caller = caller
+        self._commit = caller.savepoint_commit
         self.told: weakref.WeakSet[Uncommitted] = weakref.WeakSet()
 
     def __call__(self, savepoint: str) -> None:
@@ -67,7 +71,8 @@ class Uncommitted:
     """The publishes to one broker in the transaction of a ``TestCase``. `loop` is that of `store`."""
 
     def __init__(self, store: Store, loop: asyncio.AbstractEventLoop) -> None:
-        self._store, self._loop = store, loop
+        self._store = store
+        self._loop = loop
         self._hooks: list[_Hook] = []
         self._ids: dict[tuple[Any, object], set[str]] = {}  # by connection, and the test's block in it
 
@@ -139,7 +144,10 @@ class OfCaller(UnitOfWork, UniqueMessages):
     def __init__(
         self, publisher: Connection, loop: asyncio.AbstractEventLoop, caller: Any, uncommitted: Uncommitted
     ) -> None:
-        self._publisher, self._loop, self._caller, self._uncommitted = publisher, loop, caller, uncommitted
+        self._publisher = publisher
+        self._loop = loop
+        self._caller = caller
+        self._uncommitted = uncommitted
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         if asyncio._get_running_loop() is self._loop:

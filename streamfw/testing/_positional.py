@@ -245,7 +245,9 @@ class PositionalSource(Source):
         self, assignment: Assignment, deliveries: list[PositionalDelivery], limit: int, max_bytes: int
     ) -> int:
         """Append available messages and return their bytes. Positions are held while they are read."""
-        log, mark, size = self._log[assignment.partition], assignment.mark, 0
+        log = self._log[assignment.partition]
+        mark = assignment.mark
+        size = 0
         out = self._out[assignment]
         while mark.end < len(log) and len(deliveries) < limit:
             record = log[mark.end]

@@ -323,7 +323,8 @@ class PushSource(Source):
             return
         await self.stop()
         self._closed = True
-        channel, self._channel = self._channel, None
+        channel = self._channel
+        self._channel = None
         self._forget_out()
         if channel is not None:
             channel.close()

@@ -104,7 +104,8 @@ class Channel:
     # The server's reading of them
 
     def _serve(self) -> None:
-        frames, self._frames = self._frames, []
+        frames = self._frames
+        self._frames = []
         for frame in frames:
             frame()
         if self.open:
@@ -138,6 +139,7 @@ class Channel:
         self.open = False
         self.cancel()
         self._broker.forget(self)
-        items, self.unacked = list(self.unacked.values()), {}
+        items = list(self.unacked.values())
+        self.unacked = {}
         self._frames.clear()
         self._queue.requeue(items)

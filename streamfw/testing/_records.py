@@ -120,7 +120,9 @@ class Watched:
         failed: Callable[[Watched, Entry, BaseException], None],
         ended: Callable[[Watched, Message, Outcome], None],
     ) -> None:
-        self.built, self._failed, self._ended = built, failed, ended
+        self.built = built
+        self._failed = failed
+        self._ended = ended
         self.entries: list[Entry] = []
         self._current: dict[int, Entry] = {}
         if built.switching is not None:
@@ -196,7 +198,8 @@ class Watched:
 
     def decided(self, ending: Ending, outcome: Outcome) -> None:
         """See `Policy.witness`."""
-        message, result = ending.message, ending.error
+        message = ending.message
+        result = ending.error
         entry = self._current.get(id(message))
         if entry is None or entry.decided:  # an undecodable element, for which no handler was called
             entry = self._note(message, message.body)
@@ -241,7 +244,9 @@ class Outbox:
         self.messages: list[Sent] = []
         self.under_way = 0
         self._stored: set[tuple[str, str, str]] = set()
-        self._sending, self._refused, self._asides = sending, refused, asides
+        self._sending = sending
+        self._refused = refused
+        self._asides = asides
 
     def watch(self, broker: str, connection: Connection) -> None:
         """Record everything published on `connection` from now on."""

@@ -59,7 +59,8 @@ class _Instead(StandIn):
 
     def __init__(self, app: App, name: str, named: Named) -> None:
         super().__init__(name, None, None, given_to(app, name).routes)
-        self._app, self._named = app, named
+        self._app = app
+        self._named = named
 
     def describe(self) -> str:
         return f"memory:// (in the place of {self.name!r}, because Django's tests run)"
@@ -128,7 +129,9 @@ class _Inside(Host):
 
     def __init__(self, app: App, in_tests: str) -> None:
         super().__init__(asyncio.get_running_loop(), app.settings.name)
-        self._app, self._named, self._in_tests = app, NAMED[app], in_tests
+        self._app = app
+        self._named = NAMED[app]
+        self._in_tests = in_tests
 
     def takes(self, app: App) -> bool:
         """Return whether it replaces a broker of `app`. Thread-safe."""
@@ -190,7 +193,9 @@ class _Elsewhere:
     """Stands for the `PublishPath` of an app in `loop`, which `find` returns there."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, find: _Find, joins: bool) -> None:
-        self._loop, self._find, self._joins = loop, find, joins
+        self._loop = loop
+        self._find = find
+        self._joins = joins
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[object]]:
         async def call(*arguments: object, **options: object) -> object:
@@ -218,7 +223,8 @@ class _Sandbox:
         return {name: _Instead(app, name, one) for name, one in named_brokers(app).items() if _is_replaced(app, one)}
 
     def path_for(self, app: App, broker: str, name: str, joins: bool) -> PublishPath | None:
-        host, built = self._host_for(app, publishes_only=False), app._built
+        host = self._host_for(app, publishes_only=False)
+        built = app._built
         loop: asyncio.AbstractEventLoop | None
         if host is not None:
             loop = host.loop
@@ -320,7 +326,8 @@ class _Sandbox:
 
     def _outside_now(self) -> _Outside:
         """Return new memory for each test, so that no unique message of an earlier one is in the way."""
-        before, (outbox, test) = self._outside, _current_test()
+        before = self._outside
+        outbox, test = _current_test()
         if before is not None and before.test[0] is outbox and before.test[1] == test:
             return before
         with self._lock:
@@ -392,7 +399,8 @@ async def hosting(app: App, always: bool) -> AsyncGenerator[None, None]:
         async with _hosting_namesakes(app):
             yield
         return
-    host, hosts = _Inside(app, "memory" if always else "live"), sandbox().hosts
+    host = _Inside(app, "memory" if always else "live")
+    hosts = sandbox().hosts
     await sandbox().leave_outside()
     hosts.append(host)
     Seam.hosts += 1

@@ -20,8 +20,11 @@ class MemoryLog(ReadableLog):
     """One partition without retention. Its `records` come from the queue of its group."""
 
     def __init__(self, broker: str, store: Store, queue: Queue, records: list[Stored]) -> None:
-        self._store, self._queue, self._records = store, queue, records
-        self.name, self.identity = queue.name, repr((broker, queue.name))
+        self._store = store
+        self._queue = queue
+        self._records = records
+        self.name = queue.name
+        self.identity = repr((broker, queue.name))
         self._tasks = Supervisor()
 
     def watch(self, grown: Callable[[], None]) -> None:
@@ -39,7 +42,8 @@ class MemoryLog(ReadableLog):
 
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
         self._admit()
-        first, end = positions.get(0, 0), len(self._records)
+        first = positions.get(0, 0)
+        end = len(self._records)
         return Survey([(0, end)], [await self.rescan(first, min(end, first + most))] if first < end else [])
 
     async def rescan(self, first: int, end: int) -> Scan:
@@ -105,7 +109,8 @@ class MemoryJournal(Journal):
         return self._content.snapshots
 
     async def exchange(self, seen: int, stamp: int, row: bytes | None) -> Tail | None:
-        rows, now = self._content.rows, int(asyncio.get_running_loop().time() * 1e6)
+        rows = self._content.rows
+        now = int(asyncio.get_running_loop().time() * 1e6)
         if seen not in rows or rows[seen][0] != stamp:
             return None
         if row is not None:
@@ -114,7 +119,8 @@ class MemoryJournal(Journal):
         return Tail([at for at, _ in unseen], [data for _, data in unseen], now)
 
     async def save(self, seen: int, stamp: int, snapshot: bytes) -> None:
-        content, previous = self._content, self._content.snapshots[0]
+        content = self._content
+        previous = self._content.snapshots[0]
         content.snapshots = [(seen, stamp, snapshot), previous]
         content.rows = {number: row for number, row in content.rows.items() if number >= previous[0]}
 

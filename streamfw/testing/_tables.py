@@ -26,7 +26,8 @@ class MemoryRows:
     """Makes messages look as they would after a way through their table. `decoders`: by the name of a subscriber."""
 
     def __init__(self, routes: TableRoutes) -> None:
-        self.routes, self._ids = routes, itertools.count(1)
+        self.routes = routes
+        self._ids = itertools.count(1)
         self.decoders: dict[str, RowBodies] = {}
 
     def arrived(self, message: Outgoing) -> Outgoing:

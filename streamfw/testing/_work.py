@@ -136,7 +136,11 @@ class Work:
         check: Callable[[], None],
         clock: VirtualClock | None,
     ) -> None:
-        self._watched, self._outbox, self._ready, self._check, self._clock = watched, outbox, ready, check, clock
+        self._watched = watched
+        self._outbox = outbox
+        self._ready = ready
+        self._check = check
+        self._clock = clock
         self._graced: object = None
         self.next_rest: Callable[[], Awaitable[bool]] | None = None
         self._excused = 0.0
@@ -165,7 +169,8 @@ class Work:
                 calm += 1
                 await asyncio.sleep(0)
                 continue
-            calm, turns = 0, turns + 1
+            calm = 0
+            turns = turns + 1
             if self.now() > deadline:
                 raise self.not_settled(f"not settled within {seconds:g} s")
             if await self.thread_has_worked(seconds):
@@ -182,10 +187,12 @@ class Work:
             if self.settled():
                 calm += 1
             else:
-                calm, still = 0, still + 1
+                calm = 0
+                still = still + 1
                 signature = self._signature()
                 if await self.thread_has_worked(timeout) or signature != seen:
-                    seen, still = signature, 0
+                    seen = signature
+                    still = 0
                 if still > CALM:
                     if signature == self._graced or self._all_sleep():
                         return

@@ -88,7 +88,10 @@ class TestApp(Observations):
         if live and transaction is not None:
             raise ValueError("transaction= is for memory; with live=True the broker has its own")
         super().__init__(app)
-        self._live, self._state, self._transaction, self._timeout = live, state, transaction, timeout
+        self._live = live
+        self._state = state
+        self._transaction = transaction
+        self._timeout = timeout
         self._failures = Failures(raise_errors, self._A_SETTLE)
         self._overrides = {} if dependency_overrides is None else dependency_overrides
         self._stack = ExitStack()
@@ -165,7 +168,8 @@ class TestApp(Observations):
 
     def _prepare(self) -> None:
         """Build the app and observe its subscribers."""
-        self._overridden, context = dict(self._overrides), copy_context()
+        self._overridden = dict(self._overrides)
+        context = copy_context()
         context.run(OVERRIDES.set, self._overridden)
         built = context.run(self.app.build)
         if not self._live:

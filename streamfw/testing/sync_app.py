@@ -104,7 +104,8 @@ class SyncTestApp(Observations):
             context = copy_context()
             context.run(HOST.set, self._hosted)
             context.run(self._wait, loop, self._hosted.__aenter__(), False)
-            self._watched, self._routes = self._hosted._watched, self._hosted._routes
+            self._watched = self._hosted._watched
+            self._routes = self._hosted._routes
             self._stack = stack.pop_all()
         return self
 

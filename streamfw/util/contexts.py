@@ -16,16 +16,19 @@ def apart(call: Callable[[Any], Awaitable[Any]], argument: Any, context: Context
     run = context.run
     awaitable = run(call, argument)
     coroutine: Any = awaitable if hasattr(awaitable, "send") else _awaiting(awaitable)
-    step, value = coroutine.send, None
+    step = coroutine.send
+    value = None
     while True:
         try:
             awaited = run(step, value)
         except StopIteration as stop:
             return stop.value
         try:
-            step, value = coroutine.send, (yield awaited)
+            step = coroutine.send
+            value = yield awaited
         except BaseException as error:  # cancellation, and GeneratorExit from close()
-            step, value = coroutine.throw, error
+            step = coroutine.throw
+            value = error
 
 
 async def _awaiting(awaitable: Awaitable[Any]) -> Any:

@@ -13,7 +13,8 @@ def zone_other_than_utc() -> str | None:
     """Return ``settings.TIME_ZONE`` if this process has a Django project whose clocks differ from UTC."""
     if "django.conf" not in sys.modules or not (settings := sys.modules["django.conf"].settings).configured:
         return None
-    name, year = str(settings.TIME_ZONE), datetime.now(UTC).year
+    name = str(settings.TIME_ZONE)
+    year = datetime.now(UTC).year
     try:
         zone = ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):

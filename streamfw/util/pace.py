@@ -29,7 +29,9 @@ class Pace:
     def __init__(
         self, factor: float = 0.0, *, compared: int = 1, longest_at_first: float = LONGEST, warm_up: float = 0.0
     ) -> None:
-        self._factor, self._longest_at_first, self._warm_up = factor, longest_at_first, warm_up
+        self._factor = factor
+        self._longest_at_first = longest_at_first
+        self._warm_up = warm_up
         self._durations: deque[float] = deque(maxlen=compared)
         self._wanted_at = -math.inf
 

@@ -23,7 +23,8 @@ class Refusal:
         self._text = text
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self._owner, self._name = owner, name
+        self._owner = owner
+        self._name = name
 
     def __get__(self, instance: object, owner: type | None = None) -> object:
         later_classes = super(self._owner, owner if instance is None else instance)

@@ -44,7 +44,8 @@ def run_in(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     if not _has_greenlets():
         return asyncio.run_coroutine_threadsafe(work, loop).result()
     # Only a watcher wakes a greenlet from another thread, and keeps its hub from giving up meanwhile.
-    watcher, ended = import_module("gevent").get_hub().loop.async_(), import_module("gevent.event").Event()
+    watcher = import_module("gevent").get_hub().loop.async_()
+    ended = import_module("gevent.event").Event()
     tasks: list[asyncio.Task[T]] = []
 
     def start() -> None:

@@ -119,7 +119,8 @@ def _comparing(
                 answer = await inner(given)
                 return answer
             except raised_answer as error:
-                answer, was_raised = error, True
+                answer = error
+                was_raised = True
                 raise
             finally:
                 if has_returned and answer is not None:  # The middleware has left the call to a task.
@@ -130,7 +131,8 @@ def _comparing(
             has_returned = True
             if answer is not None and (answer is not result or was_raised):
                 compare(message, answer, result)
-                coroutines, answer = unstarted_in(answer), None
+                coroutines = unstarted_in(answer)
+                answer = None
                 check_not_dropped(coroutines)
             return result
         finally:
@@ -141,7 +143,8 @@ def _comparing(
 
 def watched_batch(layer: _Layer) -> _Layer:
     """Return the middleware of a batch handler, with the same warnings."""
-    warnings, checked = _Warnings(layer), checking_call_next(layer)
+    warnings = _Warnings(layer)
+    checked = checking_call_next(layer)
 
     async def watching(batch: MessageBatch, inner: _Call) -> object:
         failures: dict[int, _Failed] = {}  # by the `id` of the message
@@ -215,7 +218,8 @@ class _Warnings:
     """Logs what one middleware of one subscriber or broker drops."""
 
     def __init__(self, layer: Callable[..., object], role: str = "the middleware") -> None:
-        self._layer, self._role = layer, role
+        self._layer = layer
+        self._role = role
         self._seldom = Seldom()
 
     def outcome(self, message: Message, failure: object, count: int) -> None:
@@ -257,5 +261,6 @@ class _Warnings:
         if location := location_of(self._layer):
             who += f" ({location})"
         if (slot := SLOT.get(None)) is not None and slot.subscriber:
-            who, fields["subscriber"] = f"{slot.subscriber}: {who}", slot.subscriber
+            who = f"{slot.subscriber}: {who}"
+            fields["subscriber"] = slot.subscriber
         logger.warning("%s %s %s", who, text, ending, extra=fields)

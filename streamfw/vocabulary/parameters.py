@@ -58,7 +58,8 @@ class Borrowed:
     __slots__ = ("blocking", "broker")
 
     def __init__(self, broker: str | None = None, *, blocking: bool = False) -> None:
-        self.broker, self.blocking = broker, blocking
+        self.broker = broker
+        self.blocking = blocking
 
 
 Attempt: Final = DeliveryField("attempt")

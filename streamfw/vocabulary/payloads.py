@@ -19,7 +19,8 @@ def check_payloads(method: str, name: object, payloads: object) -> None:
     """
     if not isinstance(name, str):  # the arguments may be swapped, which the check of the name explains
         return
-    call, kind = f"{method} to {name!r}", type(payloads).__name__
+    call = f"{method} to {name!r}"
+    kind = type(payloads).__name__
     if not isinstance(payloads, Iterable) and not hasattr(type(payloads), "__getitem__"):
         raise TypeError(f"{call} takes a list or another iterable of payloads, not {kind}: {_remedy(payloads)}")
     if (part := _part_of(payloads)) is not None:

@@ -105,7 +105,8 @@ class Router:
 
     def declarations(self, prefix: str = "", options: Mapping[str, Any] | None = None) -> list[Declaration]:
         """Return all declarations of this router and the included ones, with prefixes and options."""
-        prefix, shared = prefix + self.prefix, joined_options(options or {}, self._options)
+        prefix = prefix + self.prefix
+        shared = joined_options(options or {}, self._options)
         found = [
             declare(handler, prefixed(source, prefix), joined_options(shared, own))
             for handler, source, own in self._marked

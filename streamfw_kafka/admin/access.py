@@ -28,7 +28,9 @@ log = logging.getLogger("streamfw.kafka")
 
 SEE_GROUPS: Final = "grant Describe on the cluster and on all groups"
 _KEPT: Final = 60.0  # seconds that the answer stays valid; the server logs each refusal
-_ANY, _LITERAL, _CLUSTER = 1, 3, 4
+_ANY = 1
+_LITERAL = 3
+_CLUSTER = 4
 
 
 class _RulesRequest(Request[DescribeAclsRequest_v1]):  # type: ignore[misc, unused-ignore]
@@ -45,7 +47,8 @@ class Access:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._code, self._until = 0, -math.inf
+        self._code = 0
+        self._until = -math.inf
         self._warned: set[str] = set()
 
     async def is_open(self) -> bool:

@@ -44,7 +44,8 @@ Leaders: TypeAlias = "tuple[int, ...]"
 _KEPT: Final = 2.0  # seconds that an answer about topics stays valid
 _KEPT_MISSING: Final = 0.5  # seconds for a missing topic, because it may be created any moment
 _MOST: Final = 10_000  # limit of remembered names
-_EARLIEST, _LATEST = -2, -1
+_EARLIEST = -2
+_LATEST = -1
 _TOPIC: Final = 2  # resource type in requests for configuration
 _EXISTS: Final = 36
 _NOBODY: Final = -1  # the generation of a client that is not a member
@@ -435,7 +436,8 @@ class Cluster:
     async def patiently(self, what: str, once: Callable[[], Awaitable[T]]) -> T:
         """Call `once`, and retry while leaders or coordinators are moving, for at most `request_timeout`."""
         loop = asyncio.get_running_loop()
-        end, pause = loop.time() + self._settings.request_timeout, 0.02
+        end = loop.time() + self._settings.request_timeout
+        pause = 0.02
         while True:
             try:
                 return await once()

@@ -76,8 +76,10 @@ class KafkaDeadLetters(DeadLetters):
     """
 
     def __init__(self, cluster: Cluster, publish: Publish, name: str, group: str | None = None) -> None:
-        self._cluster, self._publish_all = cluster, publish
-        self._name, self._group = name, group
+        self._cluster = cluster
+        self._publish_all = publish
+        self._name = name
+        self._group = group
 
     def of_group(self, group: str) -> KafkaDeadLetters:
         """Return only the letters of this group. (A message may be here once for each group.)"""
@@ -120,7 +122,8 @@ class KafkaDeadLetters(DeadLetters):
 
     async def _spans(self) -> Spans:
         partitions = await partitions_of(self._cluster, self._name)
-        first, last = await self._cluster.earliest(partitions), await self._cluster.latest(partitions)
+        first = await self._cluster.earliest(partitions)
+        last = await self._cluster.latest(partitions)
         return {tp: (first[tp], last[tp]) for tp in partitions}
 
     # -- purging
@@ -138,7 +141,8 @@ class KafkaDeadLetters(DeadLetters):
         return survey.counts.total()
 
     def _among(self, message_ids: Collection[str] | None) -> Chosen:
-        ids, group = None if message_ids is None else frozenset(message_ids), self._group
+        ids = None if message_ids is None else frozenset(message_ids)
+        group = self._group
 
         def chosen(record: Any) -> bool:
             if ids is not None and message_id_of(record) not in ids:
@@ -500,7 +504,8 @@ def _original(record: Any) -> Original | None:
 
 def _origin(record: Any) -> Origin | None:
     headers = visible_headers(record.headers)
-    origin, group = headers.raw(ORIGIN), headers.raw(ORIGIN_GROUP)
+    origin = headers.raw(ORIGIN)
+    group = headers.raw(ORIGIN_GROUP)
     if not origin or not group:
         return None
     return origin.decode("utf-8", "replace"), group.decode("utf-8", "replace")

@@ -146,7 +146,8 @@ async def read_status(cluster: Cluster, names: Sequence[str] | None) -> list[Gro
         cluster.access.warn(SOME_HIDDEN)
     for name in await cluster.groups() if names is None else dict.fromkeys(names):
         try:
-            group, commits = await cluster.group(name), await cluster.committed_with_text(name)
+            group = await cluster.group(name)
+            commits = await cluster.committed_with_text(name)
         except BrokerRefused as error:
             if names is not None or not error.of_rights:
                 raise

@@ -127,7 +127,8 @@ async def _check_offsets(
     if strange := sorted(set(to) - {tp.partition for tp in partitions}):
         raise BrokerRefused(f"Kafka: topic {topic!r} has {len(partitions)} partitions, from 0 on, and no {strange}")
     named = [tp for tp in partitions if tp.partition in to]
-    first, last = await cluster.earliest(named), await cluster.latest(named)
+    first = await cluster.earliest(named)
+    last = await cluster.latest(named)
     for tp in named:
         if not first[tp] <= to[tp.partition] <= last[tp]:
             raise BrokerRefused(
@@ -188,7 +189,8 @@ class _OffsetDeleteRequest(Request[_OffsetDelete]):  # type: ignore[misc, unused
     API_KEY: ClassVar[int] = 47
 
     def __init__(self, group: str, topics: Sequence[tuple[str, Sequence[int]]]) -> None:
-        self._group, self._topics = group, topics
+        self._group = group
+        self._topics = topics
 
     def build(self, request_struct_class: type[_OffsetDelete]) -> _OffsetDelete:
         return request_struct_class(self._group, [(topic, list(numbers)) for topic, numbers in self._topics])

@@ -34,7 +34,8 @@ _TAGS = ("tags", TaggedFields)
 class _Answer(Response):  # type: ignore[misc]
     """Decoded up to the id of the first topic."""
 
-    API_KEY, API_VERSION = 3, 10
+    API_KEY = 3
+    API_VERSION = 10
     SCHEMA = Schema(
         ("throttle_time_ms", Int32),
         ("brokers", CompactArray(("node_id", Int32), ("host", _TEXT), ("port", Int32), ("rack", _TEXT), _TAGS)),
@@ -48,7 +49,10 @@ class _Answer(Response):  # type: ignore[misc]
 
 
 class _Question(RequestStruct):  # type: ignore[misc]
-    API_KEY, API_VERSION, RESPONSE_TYPE, FLEXIBLE_VERSION = 3, 10, _Answer, True
+    API_KEY = 3
+    API_VERSION = 10
+    RESPONSE_TYPE = _Answer
+    FLEXIBLE_VERSION = True
     SCHEMA = Schema(
         ("topics", CompactArray(*_ID, ("name", _TEXT), _TAGS)),
         ("allow_auto_topic_creation", Boolean),

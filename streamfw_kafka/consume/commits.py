@@ -101,7 +101,8 @@ class Committer:
     async def keep_committing(self) -> None:
         """Commit regularly until cancelled: every `commit_every` seconds, or after `commit_after` settled messages. New
         partitions are committed at once, because after a crash ``latest`` would otherwise mean a later offset."""
-        settings, wait = self._settings, 0.0
+        settings = self._settings
+        wait = 0.0
         every = min(settings.commit_every, settings.max_poll_interval / 3)
         while True:
             await self._tick.wait_for(wait)
@@ -131,7 +132,8 @@ class Committer:
             elif self.resolved or self.commits != commits or self.trouble is not None:
                 self._awaited = settings.commit_after
             else:
-                self._awaited, wait = 1, max(wait, min(IDLE, settings.max_poll_interval / 3))
+                self._awaited = 1
+                wait = max(wait, min(IDLE, settings.max_poll_interval / 3))
 
     async def commit(self, seconds: float = math.inf) -> bool:
         """Try once to commit, for at most `seconds`. Return True if everything is committed, and False if the
@@ -172,8 +174,12 @@ class Committer:
         now = time.monotonic()
         for tp, offset in offsets.items():
             part = parts[tp]
-            part.committed, part.told, part.told_at, part.told_done = offset, facts[tp], now, done[tp]
-            part.notes.stored, part.notes.armed = changes[tp], True
+            part.committed = offset
+            part.told = facts[tp]
+            part.told_at = now
+            part.told_done = done[tp]
+            part.notes.stored = changes[tp]
+            part.notes.armed = True
             part.told_epoch = epochs[tp]
         self.progress.set()
         return True
@@ -213,7 +219,8 @@ class Committer:
                 part.sent = max(part.sent, position)
             elif position < part.committed:
                 # The partition is being read again from an earlier offset. Deliveries must not wait for a commit.
-                part.notes.stored, part.notes.armed = part.notes.changes, True
+                part.notes.stored = part.notes.changes
+                part.notes.armed = True
             elif self._repeats_offset(part, clock):
                 offsets[tp] = position
         return offsets

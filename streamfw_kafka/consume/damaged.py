@@ -34,7 +34,9 @@ class _Found:
     __slots__ = ("at", "due", "limit", "part", "pause", "why")
 
     def __init__(self, part: OwnedPartition, limit: int, why: str) -> None:
-        self.part, self.limit, self.why = part, limit, why
+        self.part = part
+        self.limit = limit
+        self.why = why
         self.at: int | None = None
         self.due = self.pause = 0.0
 
@@ -44,7 +46,9 @@ class DamagedPartitions:
     at which a partition is full. Times are in seconds of one clock."""
 
     def __init__(self, subscription: Subscription, most: int, limits: tuple[int, int]) -> None:
-        self._subscription, self._most, self._limits = subscription, most, limits
+        self._subscription = subscription
+        self._most = most
+        self._limits = limits
         self._found: dict[TopicPartition, _Found] = {}
 
     def __bool__(self) -> bool:
@@ -62,7 +66,8 @@ class DamagedPartitions:
             return
         at = part.mark.end
         if found.at != at:
-            found.at, found.pause = at, 0.0
+            found.at = at
+            found.pause = 0.0
             if isinstance(error, UnsupportedCodecError):  # the records are intact, so nobody has to skip them
                 text = "%r: %s-%d cannot be read from offset %d on: %s; pip install cramjam, and start again"
                 log.error(text, self._subscription, *part.tp, at, why)

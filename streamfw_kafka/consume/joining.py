@@ -44,7 +44,8 @@ __all__ = ["GroupJoiner"]
 log = logging.getLogger("streamfw.kafka")
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
 DEFAULTS = dict(zip(reversed(Settings.__struct_fields__), reversed(Settings.__struct_defaults__), strict=False))
-EARLIEST, LATEST = "earliest", "latest"
+EARLIEST = "earliest"
+LATEST = "latest"
 # The server keeps no trace of a group whose offsets have expired, so such a group looks like a new one.
 _NO_POSITION = "the group has not read it before, or its position has expired (offsets.retention.minutes)"
 
@@ -60,7 +61,9 @@ class GroupJoiner:
         publish: Publish,
         transactions: Transactions | None = None,
     ) -> None:
-        self.subscription, self.settings, self.cluster = subscription, settings, cluster
+        self.subscription = subscription
+        self.settings = settings
+        self.cluster = cluster
         self.transactions = transactions
         self.publish = publish
         self.tasks = cluster.tasks  # a source puts its own supervisor here
@@ -81,7 +84,8 @@ class GroupJoiner:
     def limits(self) -> tuple[int, int]:
         """Return `open_limit` and `window_limit`. While messages wait, the defaults grow by the subscriber's ``held``,
         so that it decides how many of those are passed over."""
-        opened, window = self.settings.open_limit, self.settings.window_limit
+        opened = self.settings.open_limit
+        window = self.settings.window_limit
         waiting, most = self.subscription.pump.held
         if not waiting:
             return opened, window
@@ -193,12 +197,14 @@ class GroupJoiner:
     def _client_id(self) -> str:
         """Return the client id, which Kafka's tools show for each member. The default gets the process's name added. An
         id from the settings is kept, because quotas refer to it."""
-        given, member = self.settings.client_id, self.subscription.member
+        given = self.settings.client_id
+        member = self.subscription.member
         return f"{given}-{member}" if member and given == DEFAULTS["client_id"] else given
 
     def _instance(self) -> str | None:
         """Return the name of a static member. Each subscriber of a process is a member of its own."""
-        who, topic = self.settings.static_member, self.topic
+        who = self.settings.static_member
+        topic = self.topic
         if who is None or topic.partitions is not None:
             return None
         if name_mistake(name := f"{who}.{topic.name}") is None:  # the server has the same rule for these names
@@ -258,7 +264,8 @@ class GroupJoiner:
         self.retry_limit = int(value) if value is not None and value.isdecimal() else None
 
     async def _check_retention(self) -> None:
-        cluster, subscription = self.cluster, self.subscription
+        cluster = self.cluster
+        subscription = self.subscription
         if self.retry_name is not None and self.retry_retention is None:
             self.retry_retention = await check_retention(cluster, subscription, self.retry_name, "retries")
         if subscription.dead_letter is not None and not self._has_checked_letters:
@@ -320,7 +327,8 @@ class GroupJoiner:
         group = self.subscription.group
         mirrors = {tp: one for tp, one in (await read_mirrors(self.cluster, group)).items() if tp in assigned}
         ids = {name: await topic_id(self.cluster, name) for name in {tp.topic for tp in mirrors}}
-        offsets, texts = {}, {}
+        offsets = {}
+        texts = {}
         for tp, mirror in mirrors.items():
             if mirror.topic_id == ids[tp.topic] and (mirror.at != FORGOTTEN or self.topic.start != "latest"):
                 own = progress_in(*commits.get(tp, (0, "")))
@@ -369,7 +377,8 @@ class GroupJoiner:
 
     async def _nearest(self, wanted: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Limit offsets to the range that exists. An offset behind the end would skip the next messages."""
-        first, ends = await self.cluster.earliest(wanted), await self.cluster.latest(wanted)
+        first = await self.cluster.earliest(wanted)
+        ends = await self.cluster.latest(wanted)
         for tp, offset in wanted.items():
             if offset > ends[tp]:
                 text = "%r: offset %d of %s-%d is not there yet: it ends at %d, and is read from there"

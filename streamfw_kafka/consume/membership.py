@@ -286,7 +286,8 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore
         unknown = [tp for tp in assigned if tp not in committed and not self._keeps(tp, UNKNOWN)]
         first = await self._steps.first(unknown) if unknown else {}
         pattern_word = self._pattern_word()
-        before, self.parts = self.parts, {}
+        before = self.parts
+        self.parts = {}
         for tp in sorted(assigned):
             offset, text = committed.get(tp, (UNKNOWN, ""))
             part = before.get(tp)

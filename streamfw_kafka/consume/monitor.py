@@ -72,7 +72,8 @@ class _Seen:
 
     def rest(self, now: float) -> None:
         """Note that the position does not have to move now."""
-        self.moved, self.behind = now, None
+        self.moved = now
+        self.behind = None
 
 
 class SourceMonitor:
@@ -82,9 +83,12 @@ class SourceMonitor:
     def __init__(
         self, opening: GroupJoiner, fetching: Callable[[], bool], stands: Callable[[OwnedPartition], bool]
     ) -> None:
-        self._opening, self._settings, self._cluster = opening, opening.settings, opening.cluster
+        self._opening = opening
+        self._settings = opening.settings
+        self._cluster = opening.cluster
         self._subscription = opening.subscription
-        self._fetching, self._stands = fetching, stands
+        self._fetching = fetching
+        self._stands = stands
         self._manual = opening.topic.partitions is not None
         self._stood: dict[
             TopicPartition, tuple[int, int]
@@ -93,13 +97,18 @@ class SourceMonitor:
 
     def begin(self, group: Membership, now: float) -> None:
         """Monitor a new membership, from `now` on (loop time)."""
-        self._group, self._consumer = group, group.consumer
+        self._group = group
+        self._consumer = group.consumer
         self._looked = now
         self._seen: dict[TopicPartition, _Seen] = {}
         self._shut: float | None = None  # since when the gate is shut
         self._fenced: float | None = None  # since when this is no member, without joining again
-        self._beats, self._beat_at = -1, self.clock  # the number of accepted heartbeats, and when the last one came
-        self._free, self._elsewhere = 0, ""  # without own partitions: how many have no owner, and who has the others
+        # The number of accepted heartbeats, and when the last one came.
+        self._beats = -1
+        self._beat_at = self.clock
+        # Without own partitions: how many have no owner, and who has the others.
+        self._free = 0
+        self._elsewhere = ""
         self._free_since: float | None = None
         self._asked = self.clock - ASK
         self._unanswered = ""
@@ -166,7 +175,8 @@ class SourceMonitor:
 
     def end_of(self, tp: TopicPartition) -> int | None:
         """Return where a partition ends, from the last fetch or the last question."""
-        seen, part = self._seen.get(tp), self._group.parts.get(tp)
+        seen = self._seen.get(tp)
+        part = self._group.parts.get(tp)
         answer, end = self._consumer.heard(tp)
         if seen is not None and seen.answer == answer:
             end = seen.end
@@ -174,7 +184,8 @@ class SourceMonitor:
 
     def status(self, part: OwnedPartition) -> PartitionStatus:
         """Return the state of a partition."""
-        mark, end = part.mark.position, self.end_of(part.tp)
+        mark = part.mark.position
+        end = self.end_of(part.tp)
         is_open = part.mark.open > 0
         return PartitionStatus(
             topic=part.tp.topic,
@@ -202,7 +213,8 @@ class SourceMonitor:
         """Compare with the last look. `now` is loop time."""
         self.clock += min(now - self._looked, 2 * EVERY)
         self._looked = now
-        self._problems, self._details = [], []
+        self._problems = []
+        self._details = []
         self._subscription.pump.crowded(None)
         group = self._group
         if group.failure is not None:
@@ -222,7 +234,9 @@ class SourceMonitor:
             self._look_at_membership()
             self._seen = {tp: self._look_at(tp, part) for tp, part in group.parts.items()}
             if group.parts:
-                self._free, self._free_since, self._elsewhere = 0, None, ""
+                self._free = 0
+                self._free_since = None
+                self._elsewhere = ""
             elif not self._manual:
                 self._look_at_nothing()
 
@@ -247,10 +261,12 @@ class SourceMonitor:
         """Check how long a rebalance takes. The group may wait up to `rebalance_timeout` for its slowest member."""
         if self._shut is None:
             self._shut = self.clock
-        self._fenced, self._beat_at = None, self.clock
+        self._fenced = None
+        self._beat_at = self.clock
         for seen in self._seen.values():
             seen.rest(self.clock)
-        took, limit = self.clock - self._shut, self._settings.rebalance_timeout
+        took = self.clock - self._shut
+        limit = self._settings.rebalance_timeout
         if took <= limit:
             self._details.append("the group moves its partitions")
         elif took <= 2 * limit + self._settings.session_timeout:
@@ -263,7 +279,9 @@ class SourceMonitor:
         has removed it."""
         if self._manual:
             return
-        consumer, now, patience = self._consumer, self.clock, self._settings.session_timeout
+        consumer = self._consumer
+        now = self.clock
+        patience = self._settings.session_timeout
         if self._group.ours:
             self._fenced = None
         elif self._fenced is None:
@@ -274,7 +292,8 @@ class SourceMonitor:
         elif now - self._fenced > QUIET:
             self._report("blocked", "no member of the group any more: others may have its partitions")
         if consumer.heartbeats != self._beats or self._fenced is not None:
-            self._beats, self._beat_at = consumer.heartbeats, now
+            self._beats = consumer.heartbeats
+            self._beat_at = now
         silent = now - self._beat_at
         if silent > max(QUIET, 3 * self._settings.heartbeat):
             what = "was answered" if consumer.beating else "was sent"
@@ -301,7 +320,9 @@ class SourceMonitor:
             seen = _Seen(part, self.clock)
         answer, end = self._consumer.heard(tp)
         if answer != seen.answer:
-            seen.answer, seen.end, seen.learned = answer, end, self.clock
+            seen.answer = answer
+            seen.end = end
+            seen.learned = self.clock
         position = self._consumer.read_to(tp)
         position = part.mark.end if position is None else position
         full = part.full(*self._opening.limits())
@@ -340,9 +361,11 @@ class SourceMonitor:
     # -- blocked partitions
 
     def _look_at_full(self, tp: TopicPartition, part: OwnedPartition, seen: _Seen) -> None:
-        low, now = part.mark.position, self.clock
+        low = part.mark.position
+        now = self.clock
         if seen.full is None or low != seen.low:
-            seen.low, seen.full = low, now
+            seen.low = low
+            seen.full = now
         took = now - seen.full
         if tp.topic == self._opening.retry_name:
             self._details.append(f"{_named(tp)} is full of messages that wait")
@@ -370,10 +393,12 @@ class SourceMonitor:
             log.info("%r: %s is read on", self._subscription, _named(tp))
 
     async def _warn(self, tp: TopicPartition) -> None:
-        part, settings = self._group.parts.get(tp), self._settings
+        part = self._group.parts.get(tp)
+        settings = self._settings
         if part is None or not part.mark.open:
             return
-        offset, since = part.mark.position, part.since or time.time()
+        offset = part.mark.position
+        since = part.since or time.time()
         record = await record_at(self._cluster.nodes, tp, offset)
         which = "unknown" if record is None or record.offset != offset else message_id_of(record)
         log.warning(
@@ -429,7 +454,8 @@ class SourceMonitor:
             seen = self._seen.get(tp)
             if seen is None:
                 continue
-            seen.end, seen.learned = end, self.clock
+            seen.end = end
+            seen.learned = self.clock
             if seen.position != asked[tp] or end <= seen.position:
                 seen.behind = None
             elif seen.behind is None:

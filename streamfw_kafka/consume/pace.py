@@ -71,7 +71,8 @@ class CommitLimits:
         return True
 
     def _shorten(self) -> None:
-        refused, self.room = self.room, TEXTS[TEXTS.index(self.room) + 1]
+        refused = self.room
+        self.room = TEXTS[TEXTS.index(self.room) + 1]
         if self.room:
             effect = f"commits now have at most {self.room}, and list fewer finished messages and attempts"
         else:

@@ -56,15 +56,21 @@ class OwnedPartition:
     def __init__(
         self, tp: TopicPartition, start: int, committed: int, epoch: int, text: str = "", holder: str = ""
     ) -> None:
-        self.tp, self.start, self.epoch = tp, start, epoch
+        self.tp = tp
+        self.start = start
+        self.epoch = epoch
         self.mark = Watermark(start)
         self.committed = self.sent = committed
         self.low = start
-        self.blocking, self.since = UNKNOWN, 0.0
-        self.told, self.told_at, self.told_done = "", 0.0, 0
+        self.blocking = UNKNOWN
+        self.since = 0.0
+        self.told = ""
+        self.told_at = 0.0
+        self.told_done = 0
         self.finished = finished_in(text, start)
         self.notes = AttemptNotes(text, start, holder)
-        self.trail, self.told_epoch = Trail(text, start), NO_EPOCH
+        self.trail = Trail(text, start)
+        self.told_epoch = NO_EPOCH
         self.unsure = UNKNOWN
         self.topic_id = text.partition(" topic=")[2].partition(" ")[0]
         self.pattern_word = ""
@@ -86,7 +92,9 @@ class OwnedPartition:
 
     def hold(self, records: Sequence[Any]) -> None:
         """Mark the offsets of these records as open."""
-        mark, first, count = self.mark, records[0].offset, len(records)
+        mark = self.mark
+        first = records[0].offset
+        count = len(records)
         gap = first - mark.end
         if records[-1].offset - first == count - 1:
             mark.hold(first, count)
@@ -172,7 +180,8 @@ class OwnedPartition:
         """Note the oldest open offset, and since when it has been that."""
         low = self.mark.position if self.mark.open else UNKNOWN
         if low != self.blocking:
-            self.blocking, self.since = low, now
+            self.blocking = low
+            self.since = now
 
     def facts(self, done: int = 0, position: int = UNKNOWN, room: int = TEXTS[0]) -> str:
         """Return the facts that are stored beside a committed offset; see `group_status.Facts`. `done` of the open

@@ -45,7 +45,9 @@ class Recovery:
     """
 
     def __init__(self, subscription: Subscription, group: Membership, stopped: Callable[[], bool]) -> None:
-        self._subscription, self._group, self._stopped = subscription, group, stopped
+        self._subscription = subscription
+        self._group = group
+        self._stopped = stopped
         self._pump = subscription.pump
         self.capacity = min(subscription.workers * (subscription.batch or 1), MOST_AHEAD)
         self.starved = False
@@ -85,10 +87,12 @@ class Recovery:
         parts = self._group.parts
         careful = [part for part in parts.values() if part.notes.careful or part.notes.suspects]
         if not careful or not self._group.committer.tells:
-            self._steps, self._out = 0, []
+            self._steps = 0
+            self._out = []
             return False
         for part in careful:
-            notes, position = part.notes, part.mark.position
+            notes = part.notes
+            position = part.mark.position
             if notes.until is None:
                 notes.until = self._group.consumer.heard(part.tp)[1]
             passed = notes.until is not None and position >= notes.until

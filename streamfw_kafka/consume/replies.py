@@ -32,7 +32,8 @@ class ReplySource(Source):
     """See `streamfw.broker.Source`. `reply_address` is the topic; see the core's `SharedAddress`."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._settings = cluster, cluster.nodes.settings
+        self._cluster = cluster
+        self._settings = cluster.nodes.settings
         self.reply_address = self._settings.reply_topic
         self._next: dict[TopicPartition, int] = {}
         self._opened = AsyncExitStack()
@@ -42,7 +43,8 @@ class ReplySource(Source):
     async def reopen(self) -> None:
         """See `Source.reopen`. Continues where it was, so replies from the time of an outage arrive."""
         await self._opened.aclose()
-        cluster, name = self._cluster, self.reply_address
+        cluster = self._cluster
+        name = self.reply_address
         if await cluster.leaders(name, fresh=True) is None:
             if not self._settings.create_topics:
                 raise (BrokerUnavailable if self._next else BrokerRefused)(

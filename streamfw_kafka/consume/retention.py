@@ -16,7 +16,9 @@ log = logging.getLogger("streamfw.kafka")
 
 ASSUMED: Final = 3600.0
 """The retention in seconds if the server does not tell it. Kafka's default is a week, but a topic may have less."""
-_POLICY, _TIME, _BYTES = "cleanup.policy", "retention.ms", "retention.bytes"
+_POLICY = "cleanup.policy"
+_TIME = "retention.ms"
+_BYTES = "retention.bytes"
 
 
 async def check_retention(cluster: Cluster, subscription: Subscription, topic: str, what: str) -> float | None:
@@ -27,7 +29,8 @@ async def check_retention(cluster: Cluster, subscription: Subscription, topic: s
     except BrokerError as error:
         log.info("%r: it is unknown how long %r keeps %s: %s", subscription, topic, what, error)
         return None
-    policy, milliseconds = config.get(_POLICY) or "delete", config.get(_TIME)
+    policy = config.get(_POLICY) or "delete"
+    milliseconds = config.get(_TIME)
     if "compact" in policy:
         text = "%r: %r is compacted, so it keeps only the last of the %s of each key; set cleanup.policy=delete"
         log.warning(text, subscription, topic, what)

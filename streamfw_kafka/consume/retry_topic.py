@@ -115,7 +115,9 @@ class RetryWriter:
     """Publishes the retries of settlements to the retry topic."""
 
     def __init__(self, opening: GroupJoiner) -> None:
-        self._opening, self._subscription, self._settings = opening, opening.subscription, opening.settings
+        self._opening = opening
+        self._subscription = opening.subscription
+        self._settings = opening.settings
         self._sent: set[tuple[OwnedPartition, int]] = set()  # already published by a settlement that is being repeated
         self._has_warned = False
 
@@ -126,7 +128,8 @@ class RetryWriter:
         retry = self._opening.retry_name
         again: list[tuple[KafkaDelivery, Retry]] = []
         for settlement in settlements:
-            delivery, outcome = settlement.delivery, settlement.outcome
+            delivery = settlement.delivery
+            outcome = settlement.outcome
             if isinstance(outcome, Retry) and retry is not None:
                 assert isinstance(delivery, KafkaDelivery)
                 if delivery.part.live and (delivery.part, delivery.offset) not in self._sent:
@@ -164,7 +167,8 @@ class RetryWriter:
     def can_retry(self, delivery: Delivery) -> bool:
         """See `Source.can_retry`. A copy has additional headers, and the retry topic has a size limit. With compression
         the size is unknown."""
-        limit, most = self._opening.retry_limit, self._settings.max_batch
+        limit = self._opening.retry_limit
+        most = self._settings.max_batch
         size = size_of(delivery) + ADDED + len(_error_of(delivery))
         if most is not None and size > most:
             return False
@@ -269,7 +273,8 @@ class LongPauseRewriter:
     read, or before the retention removes the messages."""
 
     def __init__(self, waiting: Waiting, opening: GroupJoiner) -> None:
-        self._waiting, self._opening = waiting, opening
+        self._waiting = waiting
+        self._opening = opening
         self._rest = 0.0  # no room is made before this time (monotonic clock)
         self._next_renewal = 0.0  # when old records are looked for again, because that reads all waiting messages
         self._rebalances = 0  # number of rebalances when lost deliveries were last dropped
@@ -277,7 +282,8 @@ class LongPauseRewriter:
     def look(self, group: Membership) -> None:
         """Check the partitions of the retry topic before each read. They are also not read further while too many bytes
         wait in memory."""
-        waiting, settings = self._waiting, self._opening.settings
+        waiting = self._waiting
+        settings = self._opening.settings
         if self._rebalances != group.rebalances:
             self._rebalances = group.rebalances
             waiting.forget_lost()

@@ -157,7 +157,8 @@ class KafkaSource(Source):
 
     async def _with_care(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
         """Read ahead, and return the messages that may begin after a crash; see `recovery`."""
-        queue, recovery = self._ahead.queue, self._recovery
+        queue = self._ahead.queue
+        recovery = self._recovery
         queue.extend(self._waiting.due(time.time()))
         wanted = recovery.starved or len(queue) < MOST_AHEAD  # other keys may follow those that wait
         if not queue or (wanted and self._ahead.estimated_bytes() < max_bytes):
@@ -293,7 +294,8 @@ class KafkaSource(Source):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """See `Source.settle`. A settlement is durable with the next commit."""
         self._require_open()
-        odd, last = False, None
+        odd = False
+        last = None
         offsets: dict[OwnedPartition, list[int]] = {}
         for settlement in settlements:
             if settlement.outcome is not ACK:

@@ -29,7 +29,8 @@ async def read_retries(
 ) -> list[RetryingMessage]:
     """See `Retrying.retries`. `with_due`: also return the messages of the retry topic that are due and that no member
     has taken, such as requeued letters. Raises `BrokerError`."""
-    name, group = subscription.name, subscription.group
+    name = subscription.name
+    group = subscription.group
     retry_name = topic_of(subscription).retry_name(group) or f"{name}.{group}.retry"
     parts = await _as_committed(cluster, group, (name, retry_name))
     copies = {tp: part for tp, part in parts.items() if tp.topic == retry_name}
@@ -92,7 +93,8 @@ async def _taken_to(cluster: Cluster, group: str) -> dict[TopicPartition, int]:
 
 
 def _if_waiting(one: KafkaDelivery, subscription: Subscription, is_copy: bool, keep_due: bool) -> list[RetryingMessage]:
-    part, now = one.part, time.time()
+    part = one.part
+    now = time.time()
     due = restore_copy(one, subscription.name) / 1000 if is_copy else 0.0
     part.restore_attempts([one])
     if part.was_finished(one.offset) or not (keep_due or part.notes.is_delayed(one.offset, due)):

@@ -75,7 +75,9 @@ START = 15.0  # seconds to start a producer; the server may have to end an older
 EARLIER = 60.0  # seconds to wait for earlier messages, such as dead letters that are being published
 OVERHEAD = 64 * 1024  # bytes of a record for key and headers
 CLOSE = 2.0
-_TRANSACTIONS, _CONCURRENT = 1, 51  # coordinator type; CONCURRENT_TRANSACTIONS: an older transaction is being ended
+# Coordinator type; CONCURRENT_TRANSACTIONS: an older transaction is being ended.
+_TRANSACTIONS = 1
+_CONCURRENT = 51
 _LASTS = 60_000  # milliseconds
 
 
@@ -98,8 +100,11 @@ class Transactions:
     """The transactional producers of one source. `prefix` is the beginning of their ids."""
 
     def __init__(self, owner: Connection, settings: Settings, cluster: Cluster, group: str, prefix: str) -> None:
-        self.owner, self.cluster, self.group = owner, cluster, group
-        self._settings, self._prefix = settings, prefix
+        self.owner = owner
+        self.cluster = cluster
+        self.group = group
+        self._settings = settings
+        self._prefix = prefix
         self._producers: dict[TopicPartition, UndoingProducer] = {}
         self._ending = cluster.tasks.child()
 
@@ -301,7 +306,9 @@ class KafkaTransaction(UnitOfWork):
     connection: UndoingProducer
 
     def __init__(self, source: GroupSource, transactions: Transactions, deliveries: Sequence[KafkaDelivery]) -> None:
-        self._source, self._transactions, self._deliveries = source, transactions, deliveries
+        self._source = source
+        self._transactions = transactions
+        self._deliveries = deliveries
         self._part = deliveries[0].part
         self._open = False
         self._refused = self._unanswered = False  # whether the server refused a record
@@ -399,7 +406,8 @@ class KafkaTransaction(UnitOfWork):
             raise self._broken(BrokerUnavailable(self._not_undone), "committing a transaction")
         if self._unanswered:
             raise self._broken(TimeoutError("it was not answered in time"), "committing a transaction with a record")
-        part, position = self._part, self._deliveries[-1].offset + 1
+        part = self._part
+        position = self._deliveries[-1].offset + 1
         await self._wait_for_earlier(position)
         part.bound = True
         try:
@@ -433,7 +441,8 @@ class KafkaTransaction(UnitOfWork):
     async def _wait_for_earlier(self, position: int) -> None:
         """Wait for earlier messages that are not part of this unit, for example dead letters that are being published.
         Committing an offset behind them would lose them."""
-        mark, mine = self._part.mark, len(self._deliveries)
+        mark = self._part.mark
+        mine = len(self._deliveries)
         deadline = asyncio.get_running_loop().time() + EARLIER
         while self._part.live and mark.open_below(position) > mine:
             if asyncio.get_running_loop().time() > deadline:

@@ -34,7 +34,8 @@ _LONGEST: Final = 600.0  # seconds between rebalances that do not help
 
 async def keep_assigned(membership: Membership, subscription: Subscription, cluster: Cluster) -> None:
     """Watch the partitions of this member's topics, until cancelled."""
-    consumer, settings = membership.consumer, cluster.nodes.settings
+    consumer = membership.consumer
+    settings = cluster.nodes.settings
     leader_knows = 2 * settings.metadata_age  # a leader that watches has noticed a change by then
     # A member that is not static lets its leader act first, which saves a rebalance.
     every = leader_knows if settings.static_member is None else min(_EVERY, settings.metadata_age)
@@ -43,7 +44,8 @@ async def keep_assigned(membership: Membership, subscription: Subscription, clus
     pause = rejoin_at = 0.0
     while True:
         await asyncio.sleep(every)
-        before, seen = seen, consumer.subscribed_partitions()
+        before = seen
+        seen = consumer.subscribed_partitions()
         if seen <= assigned:
             membership.unassigned = None
             continue
@@ -59,7 +61,9 @@ async def keep_assigned(membership: Membership, subscription: Subscription, clus
         if held is None or not membership.gate or consumer.generation != generation:
             continue
         if seen <= held:
-            assigned, pause, rejoin_at = seen, 0.0, 0.0
+            assigned = seen
+            pause = 0.0
+            rejoin_at = 0.0
             membership.unassigned = None
             continue
         names = ", ".join(f"{tp.topic}-{tp.partition}" for tp in sorted(seen - held)[:10])

@@ -36,7 +36,8 @@ class Request:
 
     def prepare(self, versions: Mapping[int, tuple[int, int]]) -> Any:
         """Return the request in the newest version that a node has. Raises what aiokafka 0.13 does."""
-        name, key = type(self).__name__, self.structs[0].API_KEY
+        name = type(self).__name__
+        key = self.structs[0].API_KEY
         if key not in versions:
             raise IncompatibleBrokerVersion(f"the server has no {name}")
         oldest, newest = versions[key]
@@ -112,7 +113,8 @@ def adapt(client: Any) -> None:
             request = ProduceRequest(request.transactional_id, request.required_acks, request.timeout, request.topics)
         return send(node, request, **options)
 
-    client._api_version, client.send = _OLDEST_SERVER, send_adapted
+    client._api_version = _OLDEST_SERVER
+    client.send = send_adapted
 
 
 def protocols_of(join: Any) -> list[tuple[str, bytes]]:

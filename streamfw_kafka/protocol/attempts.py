@@ -111,11 +111,14 @@ class AttemptNotes:
             for at, note in notes.items()
         }
         self._written: tuple[object, str] = None, ""
-        self.holder, self.held, self.armed = holder, bool(holder), not holder
+        self.holder = holder
+        self.held = bool(holder)
+        self.armed = not holder
         self.careful = self.held and (crashed or "care" in words)
         self.until: int | None = None
         self.suspects = {at for at, note in self.by_offset.items() if note.crashes and holder}
-        self.changes, self.stored = int(self.held), 0
+        self.changes = int(self.held)
+        self.stored = 0
 
     def hold(self, held: bool) -> None:
         """Say that handlers may run again, or that the partition is being given up."""
@@ -155,7 +158,8 @@ class AttemptNotes:
         due = 0
         if pause:
             now = time.time()
-            self._failed_at, due = int(now * _TICKS), math.ceil((now + min(pause, _LONGEST)) * _TICKS)
+            self._failed_at = int(now * _TICKS)
+            due = math.ceil((now + min(pause, _LONGEST)) * _TICKS)
         crashes = 0 if pause or error else self.crashes(offset)  # a handler that has failed has not killed
         self.by_offset[offset] = Note(attempt - 1, crashes, state, due, error.encode("utf-8", "replace").decode())
         self.changes += 1
@@ -237,7 +241,8 @@ def _notes_in(words: dict[str, str], offset: int) -> tuple[dict[int, Note], int]
     stamp, _, packed = words.get("pause", "").partition(":")
     pauses = _unpacked(packed, _PAUSES)
     if len(pauses) != len(rows) or not (stamp.isdecimal() and len(stamp) < 19):
-        stamp, pauses = "0", [0] * len(rows)
+        stamp = "0"
+        pauses = [0] * len(rows)
     since = min(int(stamp), int(time.time() * _TICKS))
     errors = iter(_unpacked(words.get("errors", ""), _ERRORS))
     notes = {}

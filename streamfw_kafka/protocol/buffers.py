@@ -23,7 +23,9 @@ Make: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]
 
 _ABORT: Final = b"\0\0"  # the type in the key of a control record, behind two bytes for its version
 _FETCH: Final = 1  # an API key
-_LENGTH_AT, _FORMAT_AT = 8, 16  # in a batch of any format; the length has 4 bytes, and counts what follows it
+# In a batch of any format; the length has 4 bytes, and counts what follows it.
+_LENGTH_AT = 8
+_FORMAT_AT = 16
 
 
 class Buffers(dict[TopicPartition, Any]):

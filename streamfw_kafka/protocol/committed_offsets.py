@@ -90,7 +90,8 @@ class StableOffsetFetchRequest(Request[_Struct]):  # type: ignore[misc, unused-i
     API_KEY = 9
 
     def __init__(self, group: str, partitions: Iterable[TopicPartition], stable: bool = True) -> None:
-        self._group, self._stable = group, stable
+        self._group = group
+        self._stable = stable
         self._topics = by_topic((tp, tp.partition) for tp in partitions)
 
     def build(self, request_struct_class: type[_Struct]) -> _Struct:

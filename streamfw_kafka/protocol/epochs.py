@@ -49,13 +49,16 @@ _TEXT: Final = String("utf-8")
 
 
 class _Answer(Response):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
-    API_KEY, API_VERSION = 23, 3
+    API_KEY = 23
+    API_VERSION = 3
     _ROWS = Array(("error_code", Int16), ("partition", Int32), ("leader_epoch", Int32), ("end_offset", Int64))
     SCHEMA = Schema(("throttle_time_ms", Int32), ("topics", Array(("topic", _TEXT), ("partitions", _ROWS))))
 
 
 class _Question(RequestStruct):  # type: ignore[misc, unused-ignore]
-    API_KEY, API_VERSION, RESPONSE_TYPE = 23, 3, _Answer
+    API_KEY = 23
+    API_VERSION = 3
+    RESPONSE_TYPE = _Answer
     _ROWS = Array(("partition", Int32), ("current_leader_epoch", Int32), ("leader_epoch", Int32))
     SCHEMA = Schema(("replica_id", Int32), ("topics", Array(("topic", _TEXT), ("partitions", _ROWS))))
 
@@ -74,7 +77,9 @@ class _OffsetForLeaderEpoch(Request[_Question]):  # type: ignore[misc, unused-ig
 
 def last_batch(data: bytes) -> tuple[int, int]:
     """Return the epoch and the end of the last whole batch in a fetch response. Old message formats have no epoch."""
-    found, at, size = (NO_EPOCH, 0), 0, len(data)
+    found = (NO_EPOCH, 0)
+    at = 0
+    size = len(data)
     while at + _HEAD.size <= size:
         first, length, epoch, magic, distance = _HEAD.unpack_from(data, at)
         at += _BEFORE_LENGTH + length
@@ -128,11 +133,14 @@ class Trail:
     __slots__ = ("due", "end", "epoch", "lost")
 
     def __init__(self, text: str, offset: int) -> None:
-        self.epoch, self.end, self.due = NO_EPOCH, 0, 0.0
+        self.epoch = NO_EPOCH
+        self.end = 0
+        self.due = 0.0
         self.lost: int | None = None
         # Tools that copy groups between clusters translate the offsets, but copy the text unchanged.
         if (word := _WORD.search(text)) and int(word[1]) == offset:
-            self.epoch, self.end = int(word[2]), int(word[3])
+            self.epoch = int(word[2])
+            self.end = int(word[3])
 
     def word(self, position: int) -> str:
         """Return the word to commit with `position`, after a space."""
@@ -141,7 +149,8 @@ class Trail:
     def follow(self, epoch: int, end: int) -> None:
         """Note a batch of the same log. A group that returns reads earlier batches again."""
         if epoch > self.epoch or (epoch > NO_EPOCH and end >= self.end):
-            self.epoch, self.end = epoch, end
+            self.epoch = epoch
+            self.end = end
 
 
 class FetchGuard:
@@ -159,7 +168,8 @@ class FetchGuard:
         return self._fetch(send, request) if request.API_KEY == _FETCH else send(request)
 
     async def _fetch(self, send: Send, request: Any) -> Any:
-        response, now = await send(request), time.monotonic()
+        response = await send(request)
+        now = time.monotonic()
         offsets = {(topic, row[0]): row[1] for topic, rows in request.topics for row in rows}
         doubtful: dict[TopicPartition, tuple[Trail, int, int]] = {}
         for topic, answers in response.topics:

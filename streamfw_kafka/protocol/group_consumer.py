@@ -37,7 +37,9 @@ NOTHING = TopicPartition("\0nothing", 0)
 """A partition that does not exist. ``getmany(NOTHING)`` waits, leaves all buffers alone, and counts as a poll.
 (``getmany()`` without partitions means all partitions, and ``pause`` would discard their buffers.)"""
 
-_JOIN, _SYNC = 11, 14  # API keys
+# API keys.
+_JOIN = 11
+_SYNC = 14
 
 _BACKOFF = 0.1  # seconds between two requests while the coordinator loads or moves
 QUIET_WAIT = 500  # milliseconds that the server may wait for records after a quiet second
@@ -94,7 +96,8 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
 
         Given several assignors, aiokafka joins once for each, with a growing list. That would be three rebalances.
         """
-        coordinator, sticky = self._coordinator, self._sticky
+        coordinator = self._coordinator
+        sticky = self._sticky
         # The sticky one hears of every assignment, so that it claims the right partitions when it is chosen again.
         others: dict[str, type[RangePartitionAssignor | RoundRobinPartitionAssignor]] = {
             one.name: type(one.__name__, (one,), {"on_assignment": sticky.on_assignment})

@@ -41,7 +41,10 @@ _SOONEST: Final = 1.0  # seconds; the server refuses a second re-authentication 
 _RECENT: Final = 10.0  # seconds after which a failed login that was not repeated no longer matters
 _REMIND: Final = 60.0  # seconds between two warnings about a quota
 _PER_BATCH: Final = 16  # bytes of a produce request around a batch, besides the topic's name
-_FETCH, _JOIN, _SYNC = 1, 11, 14  # API keys
+# API keys.
+_FETCH = 1
+_JOIN = 11
+_SYNC = 14
 _LATE_JOIN: Final = 5.0  # seconds that a rebalance may take beyond `rebalance_timeout`
 
 
@@ -129,9 +132,11 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
         timeout: float,
         on_close: Callable[[Link, CloseReason], None] | None,
     ) -> None:
-        self._connector, self._timeout = connector, timeout
+        self._connector = connector
+        self._timeout = timeout
         self._settings = settings = connector.settings
-        self._muted_until, self._renew_at = 0.0, math.inf
+        self._muted_until = 0.0
+        self._renew_at = math.inf
         self._alarm: asyncio.TimerHandle | None = None
         self._silent_since = 0.0
         self._received = 0  # bytes of an incomplete response at the last check
@@ -235,7 +240,8 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
         self._alarm = None
         if not self._requests:
             return
-        now, received = time.monotonic(), len(self._reader._buffer)
+        now = time.monotonic()
+        received = len(self._reader._buffer)
         if received and received != self._received:  # a large response on a slow network
             self._silent_since = now
         self._received = received
@@ -272,7 +278,8 @@ def _split(request: ProduceRequest, most: int) -> list[ProduceRequest]:
             size += (needed := len(topic) + len(data) + _PER_BATCH)
             if size > most or not parts:
                 parts.append(copy.copy(request))
-                parts[-1]._topics, size = [], needed
+                parts[-1]._topics = []
+                size = needed
             topics = parts[-1]._topics
             if not topics or topics[-1][0] != topic:
                 topics.append((topic, []))

@@ -34,7 +34,8 @@ class Reader:
     """Created by `reading`."""
 
     def __init__(self, consumer: AIOKafkaConsumer, spans: Spans, settings: Settings) -> None:
-        self._consumer, self._spans = consumer, dict(spans)
+        self._consumer = consumer
+        self._spans = dict(spans)
         self._next = {tp: first for tp, (first, _) in spans.items()}
         self._timeout = 2 * settings.request_timeout
 

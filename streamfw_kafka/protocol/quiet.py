@@ -62,7 +62,8 @@ class _Filter(logging.Filter):
         if record.msg in _ORDINARY or any(isinstance(argument, _AWAY) for argument in record.args or ()):
             return False
         if (now := time.monotonic()) - self._since >= _AGAIN:
-            self._shown, self._since = set(), now
+            self._shown = set()
+            self._since = now
         text = record.getMessage()
         is_new = text not in self._shown
         self._shown.add(text)

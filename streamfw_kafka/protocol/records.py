@@ -40,7 +40,8 @@ def encoded(message: Outgoing) -> tuple[bytes | None, Pairs]:
 
     Raises `ValueError`, which says what cannot be encoded.
     """
-    what, text = "key", message.key
+    what = "key"
+    text = message.key
     try:
         key = None if text is None else text.encode("utf-8", "surrogateescape")
         pairs = [*message.headers.pairs]
@@ -49,7 +50,8 @@ def encoded(message: Outgoing) -> tuple[bytes | None, Pairs]:
             if not text.isascii():
                 pairs = [(_name(text := name), value) for name, value in pairs]
                 break
-        what, text = "message id", message.message_id
+        what = "message id"
+        text = message.message_id
         if text:
             pairs.insert(0, (MESSAGE_ID, text.encode("utf-8", "surrogateescape")))
     except UnicodeEncodeError:

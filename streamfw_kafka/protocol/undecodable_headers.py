@@ -66,7 +66,8 @@ class TolerantRecords:
         if batch is None:
             return None
         (length,) = struct.unpack_from(">i", self._data, self._at + _LENGTH_AT)
-        start, self._at = self._at, self._at + _OVERHEAD + length
+        start = self._at
+        self._at = self._at + _OVERHEAD + length
         return _Batch(batch, memoryview(self._data)[start : self._at])
 
 
@@ -74,7 +75,8 @@ class _Batch:
     """A batch of aiokafka that reads its records with escapes where needed."""
 
     def __init__(self, batch: Any, data: memoryview) -> None:
-        self._batch, self._bytes = batch, data
+        self._batch = batch
+        self._bytes = data
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._batch, name)
@@ -102,7 +104,9 @@ def _read(data: memoryview) -> Iterator[Record]:
     """Yield the records of a batch (Kafka documentation, "Message Format")."""
     batch = default_records._DefaultRecordBatchPy(data)
     batch._maybe_uncompress()
-    buffer, at, count = batch._buffer, batch._pos, batch._num_records
+    buffer = batch._buffer
+    at = batch._pos
+    count = batch._num_records
     appended = batch.max_timestamp if batch.timestamp_type == batch.LOG_APPEND_TIME else None
 
     def number() -> int:
@@ -115,13 +119,17 @@ def _read(data: memoryview) -> Iterator[Record]:
         length = number()
         if length < 0:
             return None
-        start, at = at, at + length
+        start = at
+        at = at + length
         return bytes(buffer[start:at])
 
     for _ in range(count):
         number()  # length
         number()  # attributes, unused
-        time, offset, key, value = number(), number(), some(), some()
+        time = number()
+        offset = number()
+        key = some()
+        value = some()
         headers = [((some() or b"").decode("utf-8", "surrogateescape"), some()) for _ in range(number())]
         stamp = batch.first_timestamp + time if appended is None else appended
         yield Record(batch.base_offset + offset, stamp, batch.timestamp_type, key, value, headers)

@@ -84,7 +84,8 @@ class SendQueue:
     __slots__ = ("active", "batches", "error_before", "identity", "partition", "pause", "sequence", "target")
 
     def __init__(self, target: TargetTopic, partition: int) -> None:
-        self.target, self.partition = target, partition
+        self.target = target
+        self.partition = partition
         self.batches: deque[Batch] = deque()
         self.active = False
         self.identity: ProducerIdentity | None = None
@@ -105,7 +106,9 @@ class TargetTopic:
     __slots__ = ("deleted", "found_at", "leaders", "limit", "missing_since", "name", "queues", "sticky")
 
     def __init__(self, name: str, leaders: Leaders, now: float) -> None:
-        self.name, self.leaders, self.found_at = name, leaders, now
+        self.name = name
+        self.leaders = leaders
+        self.found_at = now
         self.queues = [SendQueue(self, partition) for partition in range(len(leaders))]
         self.sticky = random.randrange(len(leaders))
         self.limit = BATCH_BYTES
@@ -114,7 +117,8 @@ class TargetTopic:
 
     def update(self, leaders: Leaders) -> None:
         """Take over new leaders and new partitions."""
-        self.leaders, self.missing_since = leaders, None
+        self.leaders = leaders
+        self.missing_since = None
         self.queues += [SendQueue(self, partition) for partition in range(len(self.queues), len(leaders))]
         if self.sticky >= len(leaders):  # the topic was recreated with fewer partitions
             self.next_partition()

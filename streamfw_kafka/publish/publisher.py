@@ -48,7 +48,8 @@ class KafkaPublisher:
     message is published."""
 
     def __init__(self, settings: Settings, cluster: Cluster) -> None:
-        self._settings, self._cluster = settings, cluster
+        self._settings = settings
+        self._cluster = cluster
         self._targets: dict[str, TargetTopic] = {}
         self._unrouted: dict[str, list[Entry]] = {}  # messages whose topic is still being looked up
         self._tasks = cluster.tasks.child()
@@ -136,7 +137,8 @@ class KafkaPublisher:
         """Find the topic. With `create`, create it if the settings allow that. Retries for `publish_timeout`. Raises
         `BrokerError`."""
         loop = asyncio.get_running_loop()
-        end, pause = loop.time() + self._settings.publish_timeout, _PACE
+        end = loop.time() + self._settings.publish_timeout
+        pause = _PACE
         while True:
             try:
                 async with asyncio.timeout_at(end):

@@ -103,8 +103,10 @@ class Sender:
         too_large: Callable[[TargetTopic, Entry, BrokerError], None],
         owner: Supervisor,
     ) -> None:
-        self._nodes, self._settings = nodes, settings
-        self._stale, self._too_large = stale, too_large
+        self._nodes = nodes
+        self._settings = settings
+        self._stale = stale
+        self._too_large = too_large
         self._loop = asyncio.get_running_loop()
         # Arguments of a batch: format version, codec, not transactional, no producer id yet.
         self._form = (2, _CODECS[settings.compression], 0, -1, -1, 0)
@@ -249,8 +251,10 @@ class Sender:
 
     def _numbered(self, queue: SendQueue, batch: Batch, identity: ProducerIdentity) -> bytearray:
         if queue.identity is not identity:
-            queue.identity, queue.sequence = identity, 0
-        batch.identity, batch.sequence = identity, queue.sequence
+            queue.identity = identity
+            queue.sequence = 0
+        batch.identity = identity
+        batch.sequence = queue.sequence
         batch.builder.set_producer_state(identity.number, identity.epoch, queue.sequence)
         data: bytearray = batch.builder.build()
         batch.data = data
@@ -288,7 +292,8 @@ class Sender:
             if batch.deadline <= now and batch.entries:
                 late = self._nodes.late(f"publishing to {queue.target.name}-{queue.partition}")
                 self._answer_all(batch, OutcomeUnknown, late)
-                batch.entries, batch.maybe_stored = [], True
+                batch.entries = []
+                batch.maybe_stored = True
 
     def _request(self, taken: Iterable[tuple[SendQueue, Batch]]) -> ProduceRequest:
         topics: dict[str, list[tuple[int, Any]]] = {}
@@ -371,7 +376,9 @@ class Sender:
 
     def _release(self, queue: SendQueue) -> None:
         # Without a reset of the pause, records without a key would avoid this partition for ever.
-        queue.active, queue.pause, queue.error_before = False, 0.0, None
+        queue.active = False
+        queue.pause = 0.0
+        queue.error_before = None
         del self._busy[queue]
         if not self._busy:
             self.abandoned = False

@@ -30,7 +30,9 @@ from streamfw_kafka.protocol.requests import FetchRequest
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
 
 CACHE = 32 << 20  # bytes for each of the two caches of a reader
-LARGE, SMALL = 1 << 20, 32 << 10  # bytes per fetch, for a sequence and for single records
+# Bytes per fetch, for a sequence and for single records.
+LARGE = 1 << 20
+SMALL = 32 << 10
 _RECORD: Final = 400  # bytes of a cached record beside its value
 
 
@@ -58,7 +60,9 @@ class Chunks:
     """The records of one topic. Methods raise `BrokerError`."""
 
     def __init__(self, cluster: Cluster, topic: str, committed: bool) -> None:
-        self._cluster, self._topic, self._isolation = cluster, topic, int(committed)
+        self._cluster = cluster
+        self._topic = topic
+        self._isolation = int(committed)
         self._what = f"reading topic {topic!r}"
         self.unfinished: Callable[[], set[int]] = set
         self.record_size = 1000.0
@@ -95,7 +99,9 @@ class Chunks:
 
     def _evict(self) -> None:
         """Drop half of the chunks at once, because listing the unfinished records is expensive."""
-        records, self.spare, room = self.spare, {}, CACHE
+        records = self.spare
+        self.spare = {}
+        room = CACHE
         while self._size > CACHE // 2 and len(self._chunks) > 1:
             oldest = self._chunks.pop(next(iter(self._chunks)))
             del self._firsts[bisect_right(self._firsts, oldest.first) - 1]
@@ -110,13 +116,15 @@ class Chunks:
 
     async def fetch(self, address: int, size: int) -> Chunk | None:
         """Fetch from an address on. None: it is outside of its partition. The chunk is empty at the readable end."""
-        tp, cache = TopicPartition(self._topic, address >> OFFSET_BITS), self._chunks
+        tp = TopicPartition(self._topic, address >> OFFSET_BITS)
+        cache = self._chunks
         request = FetchRequest(0, 0, size, self._isolation, [(tp.topic, [(tp.partition, address & OFFSET_MASK, size)])])
         fresh = False
 
         async def once() -> Chunk | None:
             nonlocal fresh
-            leaders, fresh = await self._cluster.leaders(self._topic, fresh) or (), True
+            leaders = await self._cluster.leaders(self._topic, fresh) or ()
+            fresh = True
             if tp.partition >= len(leaders) or leaders[tp.partition] < 0:
                 raise LeaderNotAvailableError(f"partition {tp.partition} has no leader")
             response = await self._cluster.nodes.ask(request, self._what, node=leaders[tp.partition])
@@ -140,7 +148,8 @@ class Chunks:
         return chunk
 
     def _decoded(self, tp: TopicPartition, address: int, raw: bytes, aborted: object) -> Chunk:
-        base, offset = address & ~OFFSET_MASK, address & OFFSET_MASK
+        base = address & ~OFFSET_MASK
+        offset = address & OFFSET_MASK
         batches = PartitionRecords(
             tp, fetcher.MemoryRecords(of_one_format(raw)), aborted, 0, None, None, True, self._isolation
         )

@@ -74,12 +74,15 @@ class TopicLog(ReadableLog):
 
     def __init__(self, connector: Connector, topic: Topic, owner: Supervisor) -> None:
         settings = connector.settings
-        self.name, self._topic, self._cluster = topic.name, topic, Cluster(settings, connector, owner)
+        self.name = topic.name
+        self._topic = topic
+        self._cluster = Cluster(settings, connector, owner)
         self._chunks = Chunks(self._cluster, topic.name, settings.isolation == "read_committed")
         self.start = topic.start or "earliest"
         self._patience = min(5.0, settings.request_timeout / 2)
         self._loop = asyncio.get_running_loop()
-        self.epoch, self._refreshed = NO_ID, -math.inf
+        self.epoch = NO_ID
+        self._refreshed = -math.inf
         self._leaders: Sequence[int] = ()
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
@@ -102,7 +105,8 @@ class TopicLog(ReadableLog):
         return bool(epoch) and (epoch == self.epoch or NO_ID in (epoch, self.epoch))
 
     async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
-        cluster, found = self._cluster, {}
+        cluster = self._cluster
+        found = {}
         mirrors = await read_mirrors(cluster, group, self.name)
         mirrors = {tp: one for tp, one in mirrors.items() if self.has_epoch(one.topic_id)}
         try:
@@ -130,7 +134,8 @@ class TopicLog(ReadableLog):
 
     async def _commits_of(self, group: str, is_new: bool) -> dict[TopicPartition, tuple[int, str]]:
         """Return the commits of the consumer group with this name. Reports what a shared reader cannot take over."""
-        cluster, what = self._cluster, f"the consumer group {group!r} of {self.name!r}"
+        cluster = self._cluster
+        what = f"the consumer group {group!r} of {self.name!r}"
         commits = await cluster.committed_with_text(group)
         retry = f"{self.name}.{group}.retry"
         if retries := {tp: offset for tp, (offset, _) in commits.items() if tp.topic == retry}:
@@ -153,13 +158,12 @@ class TopicLog(ReadableLog):
     async def report(
         self, group: str, progress: Callable[[], Mapping[int, Progress]], at: int, readers: int, seconds: float
     ) -> None:
-        until, mirrors = math.ceil(time.time() + seconds * bool(readers)), {}
+        until = math.ceil(time.time() + seconds * bool(readers))
+        mirrors = {}
         for partition, (first, digits) in progress().items():
             if partition < len(self._leaders):
-                tp, offsets = (
-                    TopicPartition(self.name, partition),
-                    Progress(first & OFFSET_MASK, digits[: self._listed]),
-                )
+                tp = TopicPartition(self.name, partition)
+                offsets = Progress(first & OFFSET_MASK, digits[: self._listed])
                 mirrors[tp] = Mirror(offsets, self.epoch, at, readers, until, self._took.get(tp, -1))
         try:
             await write_mirrors(self._cluster, group, mirrors)
@@ -268,7 +272,8 @@ class TopicLog(ReadableLog):
 
     def _doubtful(self, terms: Mapping[int, int], scans: Sequence[Scan]) -> dict[int, int]:
         """Return the terms that a scan continues with another leader epoch, or that no scan has confirmed lately."""
-        now, found = self._loop.time(), {}
+        now = self._loop.time()
+        found = {}
         scanned = {scan.first >> OFFSET_BITS: scan.term for scan in scans}
         for address, term in terms.items():
             partition = address >> OFFSET_BITS
@@ -343,7 +348,8 @@ class TopicLog(ReadableLog):
         partition = address >> OFFSET_BITS
         if chunk is None:
             start = (await self._bounds(self._cluster.earliest([TopicPartition(self.name, partition)])))[partition]
-            chunk, self._refreshed = Chunk(address, start, {}), -math.inf
+            chunk = Chunk(address, start, {})
+            self._refreshed = -math.inf
         if chunk.end <= address:
             raise BrokerUnavailable(f"Kafka: {self.name}-{partition} ends before offset {address & OFFSET_MASK}")
         return chunk
@@ -353,7 +359,8 @@ class TopicLog(ReadableLog):
 
     async def read(self, addresses: Sequence[int], claim: Claim, max_bytes: int) -> Sequence[SharedDelivery | None]:
         found: list[SharedDelivery | None] = []
-        chunk, name = Chunk(0, 0, {}), self.name
+        chunk = Chunk(0, 0, {})
+        name = self.name
         for address in addresses:
             record = chunk.records.get(address) or self._chunks.spare.get(address)
             if record is None and not chunk.first <= address < chunk.end:
@@ -362,7 +369,8 @@ class TopicLog(ReadableLog):
             if record is None:
                 found.append(None)
                 continue
-            body, pairs = TOMBSTONE if record.value is None else record.value, record.headers
+            body = TOMBSTONE if record.value is None else record.value
+            pairs = record.headers
             max_bytes -= len(body)
             if max_bytes < 0 and found:
                 break
@@ -385,7 +393,8 @@ class TopicLog(ReadableLog):
         if isinstance(to, Mapping) and (unknown := sorted(to.keys() - range(len(partitions)))):
             raise ValueError(f"topic {self.name!r} has the partitions 0 to {len(partitions) - 1}, and not {unknown[0]}")
         wanted = await offsets_of(cluster, to, partitions)
-        starts, ends = await cluster.earliest(wanted), await cluster.latest(wanted)
+        starts = await cluster.earliest(wanted)
+        ends = await cluster.latest(wanted)
         return list(_addresses({tp: min(ends[tp], max(starts[tp], at)) for tp, at in wanted.items()}).values())
 
     async def close(self) -> None:

@@ -116,7 +116,8 @@ class SharedTopics(SharedSources):
 
     async def withdraw_group(self, name: str, group: str) -> int:
         """Remove a consumer group or a shared one. Without its store, the journal follows when the group returns."""
-        cluster, left = self.cluster, None
+        cluster = self.cluster
+        left = None
         mirrors = await read_mirrors(cluster, group, name)
         if (shared := self.listed_groups.get((name, group))) is not None:
             async with shared.connect_store() as store:
@@ -127,7 +128,8 @@ class SharedTopics(SharedSources):
         uncommitted = await withdraw(cluster, name, group)
         if left is None and not in_use(mirrors):
             return uncommitted
-        ends, epoch = await cluster.ends(name), await topic_id(cluster, name)
+        ends = await cluster.ends(name)
+        epoch = await topic_id(cluster, name)
         if mirrors:
             await write_mirrors(cluster, group, {tp: Mirror(Progress(at), epoch, FORGOTTEN) for tp, at in ends.items()})
         unfinished = [ends[tp] - one.progress.first - one.progress.digits.count("0") for tp, one in mirrors.items()]

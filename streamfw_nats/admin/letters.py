@@ -27,7 +27,10 @@ class NatsDeadLetters(DeadLetters):
     """See `DeadLetters`. A requeue publishes to the original subject, with a header that makes other groups skip it."""
 
     def __init__(self, jetstream: JetStream, topology: Topology, publisher: Publisher, name: str) -> None:
-        self._jetstream, self._topology, self._publisher, self._name = jetstream, topology, publisher, name
+        self._jetstream = jetstream
+        self._topology = topology
+        self._publisher = publisher
+        self._name = name
         self._stream = ""
 
     async def _portions(
@@ -36,7 +39,8 @@ class NatsDeadLetters(DeadLetters):
         """Yield the letters by their sequences, without those that are added meanwhile."""
         self._stream = "" if name_mistake(self._name) else await self._topology.find(self._name) or ""
         info = await self._jetstream.stream(self._stream) if self._stream else None
-        wanted, portion = None if ids is None else set(ids), {}
+        wanted = None if ids is None else set(ids)
+        portion = {}
         async with aclosing(
             self._jetstream.scan(self._stream, [self._name], 0, info.state.last_seq if info else 0)
         ) as scan:
@@ -74,7 +78,8 @@ class NatsDeadLetters(DeadLetters):
         async for portion in self._portions(message_ids):
             by_origin: dict[tuple[str, str], dict[int, Message]] = {}
             for sequence, letter in portion.items():
-                name, group = letter.headers.get(ORIGIN, ""), letter.headers.get(ORIGIN_GROUP, "")
+                name = letter.headers.get(ORIGIN, "")
+                group = letter.headers.get(ORIGIN_GROUP, "")
                 durable = letter.headers.get(ORIGIN_CONSUMER) or durable_of(name, group)
                 by_origin.setdefault((name, durable), {})[sequence] = letter
             for (name, durable), letters in by_origin.items():

@@ -40,12 +40,16 @@ class GroupRemoval:
     """One call of `Discarding.remove`."""
 
     def __init__(self, view: View, publisher: Publisher, subscription: Subscription, removal: Removal) -> None:
-        self._view, self._group, self._publisher = view, view.group, publisher
-        self._subscription, self._removal = subscription, removal
+        self._view = view
+        self._group = view.group
+        self._publisher = publisher
+        self._subscription = subscription
+        self._removal = removal
 
     async def portions(self) -> AsyncGenerator[Portion, None]:
         """Remove the unread messages first, so that no worker gets one whose key has become free."""
-        view, is_purge = self._view, self._removal.message_id is None
+        view = self._view
+        is_purge = self._removal.message_id is None
         last, note = await self._last_unread()
         delivered, claimed = await self._delivered()
         removed: set[int] = set()
@@ -82,8 +86,11 @@ class GroupRemoval:
 
     async def _delivered(self) -> tuple[list[tuple[int, Message]], int]:
         """Return the wanted messages that were delivered and may be removed, and the number of those that may not."""
-        view, removal = self._view, self._removal
-        found, claimed, waiting_keys = [], 0, set()
+        view = self._view
+        removal = self._removal
+        found = []
+        claimed = 0
+        waiting_keys = set()
         notes = {sequence: entry.value for sequence, entry in view.notes.items()}
         of_the_dead = dict(await view.unnoted(_SEARCHED)) if view.is_deserted else {}
         async for sequence, message in view.delivered():
@@ -101,7 +108,8 @@ class GroupRemoval:
         return found, claimed
 
     async def _pulled(self, last: int) -> AsyncIterator[dict[int, Message]]:
-        group, client = self._group, self._group.jetstream.client
+        group = self._group
+        client = self._group.jetstream.client
         claims = Claims(group, Subscription(self._subscription.name, ordered_by="key"), "")  # its NAKs have no delay
         puller = Puller(group, claims.add)
         try:
@@ -109,7 +117,8 @@ class GroupRemoval:
                 wire = await client.wire()
                 await puller.take(wire, self._view.info.config, _PORTION)
                 await claims.explain()
-                pulled, claims.ready = claims.ready, []
+                pulled = claims.ready
+                claims.ready = []
                 await claims.acknowledge(wire, [one for one in pulled if not is_for(one, group.durable)])
                 wanted = [one for one in pulled if one.sequence <= last and claims.holds(one)]
                 portion: dict[int, Message] = {
@@ -126,7 +135,8 @@ class GroupRemoval:
             await to_its_end(claims.give_back(await client.wire(), list(claims.open.values())))
 
     async def _remove(self, messages: dict[int, Message]) -> None:
-        group, view = self._group, self._view
+        group = self._group
+        view = self._view
         if self._removal.letter is not None:
             for sequence, message in messages.items():
                 await self._bury(message, view.notes[sequence].value.error if sequence in view.notes else "")
@@ -151,7 +161,8 @@ class GroupRemoval:
 
 async def withdraw(view: View, name: str) -> int:
     """See `Administration.withdraw`. The stream that streamfw has created for a name goes with its last consumer."""
-    group, jetstream = view.group, view.group.jetstream
+    group = view.group
+    jetstream = view.group.jetstream
     status = await view.status(name, "")
     if group.stream == stream_of(name) and set(await jetstream.consumers(group.stream)) <= {group.durable, PLACEHOLDER}:
         await jetstream.change(f"STREAM.DELETE.{group.stream}")

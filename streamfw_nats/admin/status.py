@@ -31,7 +31,9 @@ class View:
     """One group at one moment. `notes` are those of its unfinished messages, by sequence."""
 
     def __init__(self, group: Group, info: ConsumerInfo, is_joined: bool) -> None:
-        self.group, self.info, self._is_joined = group, info, is_joined
+        self.group = group
+        self.info = info
+        self._is_joined = is_joined
         self.now = time.time()
         self.notes: dict[int, Entry[Note]] = {}
         self._unread_notes = 0
@@ -41,7 +43,8 @@ class View:
 
     async def read(self, most_notes: int | None) -> None:
         """Read the members and the notes."""
-        group, info = self.group, self.info
+        group = self.group
+        info = self.info
         self._signs = await group.read([*await group.keys("member.*"), "left"], Member)
         members = [entry for key, entry in self._signs.items() if key != "left"]
         self._living = {one.value.name for one in members if one.time + one.value.term > self.now}
@@ -72,7 +75,8 @@ class View:
 
     async def status(self, name: str, group: str) -> QueueStatus:
         """See `Administration.queues`."""
-        info, now = self.info, self.now
+        info = self.info
+        now = self.now
         notes = [entry.value for entry in self.notes.values()]
         delayed = sum(note.due > now for note in notes) + self._unread_notes
         due = [note for note in notes if note.due <= now and not self.is_held(note)]
@@ -80,7 +84,8 @@ class View:
         in_work = max(0, info.num_ack_pending - delayed - len(due))
         waiting = len(due) + info.num_pending
         if in_work and self.is_deserted:
-            waiting, in_work = waiting + in_work, 0
+            waiting = waiting + in_work
+            in_work = 0
             since.append(self._lease_end())
         if info.num_pending:
             marks = await self.group.marks("skipped")

@@ -33,7 +33,9 @@ class Claims:
     """
 
     def __init__(self, group: Group, subscription: Subscription, member: str) -> None:
-        self._group, self._subscription, self._member = group, subscription, member
+        self._group = group
+        self._subscription = subscription
+        self._member = member
         self._ordered = subscription.ordered_by is not None
         self._stores_retries = bool(group.bucket) and not self._ordered
         self.open: dict[int, NatsDelivery] = {}
@@ -47,7 +49,8 @@ class Claims:
         """Hold a message that has arrived."""
         held = self.open.get(delivery.sequence)
         if held is not None and held.stamp == delivery.stamp:
-            held.receipt, held.overdue = delivery.receipt, False
+            held.receipt = delivery.receipt
+            held.overdue = False
             return
         if held is not None:  # the server has lost that message, and has used its sequence again
             self.lose([held])
@@ -109,8 +112,12 @@ class Claims:
     async def store_changes(self) -> None:
         """Write and delete the notes that could wait."""
         async with self._changing:
-            changed, abandoned, finished = self._changed, self._abandoned, self._finished
-            self._changed, self._abandoned, self._finished = {}, [], []
+            changed = self._changed
+            abandoned = self._abandoned
+            finished = self._finished
+            self._changed = {}
+            self._abandoned = []
+            self._finished = []
             try:
                 await self._write([one for one in changed.values() if self.holds(one)], self._member)
                 await self._group.write_if_room([Write(one.note_key, one.note(), one.revision) for one in abandoned])
@@ -143,7 +150,8 @@ class Claims:
         others: list[Settlement] = []
         held = self.open
         for settlement in settlements:
-            delivery, outcome = settlement.delivery, settlement.outcome
+            delivery = settlement.delivery
+            outcome = settlement.outcome
             assert isinstance(delivery, NatsDelivery)
             if isinstance(outcome, Ack | Drop) and held.get(delivery.sequence) is delivery:
                 delivery.finishing = True
@@ -184,7 +192,8 @@ class Claims:
         errors: list[SettleError] = []
         returning: list[NatsDelivery] = []
         for settlement in settlements:
-            delivery, outcome = settlement.delivery, settlement.outcome
+            delivery = settlement.delivery
+            outcome = settlement.outcome
             assert isinstance(delivery, NatsDelivery)
             if delivery.overdue and self.holds(delivery):  # its note and a NAK might hit another process's delivery
                 self.lose([delivery])
@@ -195,7 +204,9 @@ class Claims:
             else:
                 if isinstance(outcome, Retry) and not delivery.retried:
                     delivery.attempt += outcome.counted
-                    delivery.due, delivery.crashes, delivery.retried = time.time() + (outcome.after or 0.0), 0, True
+                    delivery.due = time.time() + (outcome.after or 0.0)
+                    delivery.crashes = 0
+                    delivery.retried = True
                 returning.append(delivery)
         await self.give_back(wire, returning)
         return errors

@@ -25,7 +25,9 @@ class Crashes:
     """The `Evidence` of one source. `interrupted` ends a wait."""
 
     def __init__(self, subscription: Subscription, claims: Claims, interrupted: Callable[[], bool]) -> None:
-        self._subscription, self._pump, self._claims = subscription, subscription.pump, claims
+        self._subscription = subscription
+        self._pump = subscription.pump
+        self._claims = claims
         self._interrupted = interrupted
         self._capacity = subscription.workers * (subscription.batch or 1)
         self.isolator: Isolator[NatsDelivery] = Isolator(subscription, self, log)

@@ -62,7 +62,10 @@ class NatsDelivery(Delivery, gc=False, kw_only=True):
         now = time.time()
         has_crashed = not is_excused
         if note is not None and note.stamp == self.stamp:
-            self.attempt, self.last_error, self.due, self.crashes = note.attempt, note.error, note.due, note.crashes
+            self.attempt = note.attempt
+            self.last_error = note.error
+            self.due = note.due
+            self.crashes = note.crashes
             has_crashed = bool(note.holder) and note.due <= now
         if has_crashed and not was_full:
             self.attempt += 1

@@ -18,7 +18,9 @@ class InboxSource(Source):
     """See `Source`. Nothing is stored, so there is nothing to settle. `on_close` is called with the source."""
 
     def __init__(self, client: Client, name: str, on_close: Callable[[Source], None]) -> None:
-        self._client, self._name, self._on_close = client, name, on_close
+        self._client = client
+        self._name = name
+        self._on_close = on_close
         self.subject = name
         if client.settings.inbox_prefix is not None and name.startswith(REPLY_PREFIX):
             self.subject = f"{client.settings.inbox_prefix}.{name}"
@@ -65,7 +67,8 @@ class InboxSource(Source):
                 self.forgot(self._failure)
             self._raise_failure()
             await self._changed.wait()
-        replies, self._replies = self._replies[:limit], self._replies[limit:]
+        replies = self._replies[:limit]
+        self._replies = self._replies[limit:]
         return () if self._stopped else replies
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:

@@ -58,8 +58,13 @@ class Lease:
         on_loss: Callable[[], None],
         owner: Supervisor,
     ) -> None:
-        self._group, self._pump, self._members, self._claims = group, subscription.pump, members, claims
-        self._topology, self._subscription, self._on_loss = topology, subscription, on_loss
+        self._group = group
+        self._pump = subscription.pump
+        self._members = members
+        self._claims = claims
+        self._topology = topology
+        self._subscription = subscription
+        self._on_loss = on_loss
         self.consumer = consumer
         self.trouble = Trouble(log, f"renewing the messages of {subscription.name!r}")
         self.is_draining = False
@@ -114,9 +119,11 @@ class Lease:
         held = list(self._claims.open.values())
         consumer = await self._group.jetstream.consumer(self._group.stream, self._group.durable, self.patience)
         consumer = consumer or await self._register()
-        before, now = self.consumer.created, consumer.created
+        before = self.consumer.created
+        now = consumer.created
         is_new = before is not None and now is not None and abs((now - before).total_seconds()) > 1
-        self.consumer, self._checked = consumer, wire
+        self.consumer = consumer
+        self._checked = wire
         if any(is_new or one.sequence > consumer.delivered.stream_seq for one in held if self._claims.holds(one)):
             log.warning("%s has forgotten messages that this process has, so they are given up", self._group)
             self._lapse(keep_running=False)
@@ -165,7 +172,8 @@ class Lease:
     def _extend(self, sent: float) -> None:
         if self._has_lapsed and not self._members.me.ordered:
             self._grace_until = math.inf  # it begins with the next fetch
-        self._valid_until, self._has_lapsed = sent + self.term * VALID_FOR, False
+        self._valid_until = sent + self.term * VALID_FOR
+        self._has_lapsed = False
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_at(self._valid_until + 0.001, self._vouch)

@@ -37,7 +37,8 @@ class Puller:
     """
 
     def __init__(self, group: Group, receive: Callable[[NatsDelivery], None]) -> None:
-        self._group, self._receive = group, receive
+        self._group = group
+        self._receive = receive
         self._subject = f"$JS.API.CONSUMER.MSG.NEXT.{group.stream}.{group.durable}".encode()
         self.changed = Signal()
         self.is_open = self.is_empty = False
@@ -53,7 +54,8 @@ class Puller:
         older servers lose track of a redelivery that exceeds the ``max_bytes`` of a request."""
         if wire is not self._wire:
             self.close()
-            self._wire, self._inbox = wire, b"%b.pull.%b" % (wire.inbox, secrets.token_hex(4).encode())
+            self._wire = wire
+            self._inbox = b"%b.pull.%b" % (wire.inbox, secrets.token_hex(4).encode())
             self._sid = wire.listen(Listener(self._inbox + b".*", self._arrived, self._fail, self._subject))
         self._wanted = self._missing = max(1, min(count, max_bytes // self._largest, config.max_batch or count))
         self._requests += 1
@@ -65,7 +67,8 @@ class Puller:
             # NATS 2.9.10 drops a request that expires just as a retry is due, and may repeat the last message. With a
             # fixed expiry, pauses of round lengths would often end at that moment.
             body["expires"] = int(seconds * random.uniform(0.7, 1.0) * SECOND)
-        self.is_open, self.is_empty = True, False
+        self.is_open = True
+        self.is_empty = False
         self._timers = [asyncio.get_running_loop().call_later(seconds + _LATE, self._check, self._missing)]
         wire.send(command(Request(wire.in_domain(self._subject), msgspec.json.encode(body)), self._reply))
         if wire.broken is not None:
@@ -80,7 +83,8 @@ class Puller:
 
     def raise_failure(self) -> None:
         """Raise `failure` once."""
-        failure, self.failure = self.failure, None
+        failure = self.failure
+        self.failure = None
         if failure is not None:
             raise type(failure)(str(failure))
 

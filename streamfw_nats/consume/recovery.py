@@ -33,7 +33,10 @@ class Recovery:
     """
 
     def __init__(self, group: Group, members: Members, claims: Claims, puller: Puller, is_shared: bool) -> None:
-        self._group, self._members, self._claims, self._puller = group, members, claims, puller
+        self._group = group
+        self._members = members
+        self._claims = claims
+        self._puller = puller
         self._is_shared = is_shared
         self.was_cut = self.has_gap = False
         self._next_number = 0
@@ -47,7 +50,9 @@ class Recovery:
     async def run(self, wire: Wire) -> None:
         """With an order, all unfinished messages are held afterwards, and `Claims.ready` is sorted."""
         await self._puller.finish()
-        was_cut, self.was_cut, self.has_gap = self.was_cut, False, False
+        was_cut = self.was_cut
+        self.was_cut = False
+        self.has_gap = False
         try:
             info = await self._group.info()
             self._next_number = info.delivered.consumer_seq + 1
@@ -56,7 +61,8 @@ class Recovery:
             if info.num_ack_pending and await self._reads_alone():
                 await self._get_back(wire, info)
         except BaseException:
-            self.was_cut, self.has_gap = self.was_cut or was_cut, True
+            self.was_cut = self.was_cut or was_cut
+            self.has_gap = True
             raise
         if self._members.me.ordered:
             self._claims.ready.sort(key=lambda one: one.sequence)

@@ -70,8 +70,11 @@ class NatsSource(Source):
         subscription: Subscription,
         on_close: Callable[[Source], None],
     ) -> None:
-        self._group, self._subscription, self._on_close = group, subscription, on_close
-        self._client, self._pump = group.jetstream.client, subscription.pump
+        self._group = group
+        self._subscription = subscription
+        self._on_close = on_close
+        self._client = group.jetstream.client
+        self._pump = subscription.pump
         self._ordered = subscription.ordered_by is not None
         self._joined = "" if subscription.source is None else group.durable
         self._members = members = Members(group, term_of(self._client.settings.lease), self._ordered)
@@ -149,7 +152,8 @@ class NatsSource(Source):
 
     async def _step(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Return messages, or do the one thing that is needed first."""
-        puller, recovery = self._puller, self._recovery
+        puller = self._puller
+        recovery = self._recovery
         if puller.failure is not None:
             recovery.was_cut = True
             puller.raise_failure()
@@ -226,7 +230,8 @@ class NatsSource(Source):
 
     async def _sort_out(self) -> bool:
         """Read notes, and remove the messages that must not be delivered. Return True if there was nothing to do."""
-        claims, now = self._claims, time.time()
+        claims = self._claims
+        now = time.time()
         if self._skipped:
             skipped = [one for one in self._skipped if claims.holds(one)]
             count = len(self._skipped)
@@ -299,7 +304,8 @@ class NatsSource(Source):
     def note_attempt(self, delivery: Delivery) -> None:
         """See `Source.note_attempt`."""
         assert isinstance(delivery, NatsDelivery)
-        delivery.due, delivery.crashes = time.time() + self._pump.pause_left(delivery), 0
+        delivery.due = time.time() + self._pump.pause_left(delivery)
+        delivery.crashes = 0
         self._claims.note_later(delivery)
         self._chore.set()
 
@@ -388,7 +394,8 @@ class NatsSource(Source):
                 keep_leaving(self._client.tasks, self._members.leave, self._members.me.term)
 
     async def _leave(self) -> None:
-        claims, wire = self._claims, await self._lease.wire()
+        claims = self._claims
+        wire = await self._lease.wire()
         self._lease.check()
         await claims.acknowledge(wire, [one for one in claims.open.values() if one.finishing])
         await claims.give_back(wire, [one for one in claims.open.values() if not one.overdue])

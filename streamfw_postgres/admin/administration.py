@@ -57,7 +57,9 @@ class PostgresAdministration(Administration, Retrying, Discarding):
         available: Callable[[str], None],
         publish: Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]],
     ) -> None:
-        self._access, self._logs, self._publish = access, logs, publish
+        self._access = access
+        self._logs = logs
+        self._publish = publish
         tables = PostgresTableQueues(own_tables, routes, available)
         self._standard = PostgresStandardQueues(access, routes, tables.role, available)
         self._queues = DatabaseAdministration(routes, self._standard, tables, available)
@@ -162,7 +164,8 @@ class PostgresAdministration(Administration, Retrying, Discarding):
     async def _remove_from_log(
         self, table: LogTable, subscription: Subscription, removal: Removal
     ) -> AsyncIterator[Portion]:
-        name, group = subscription.name, subscription.group.removesuffix(_BESIDE_QUEUE)
+        name = subscription.name
+        group = subscription.group.removesuffix(_BESIDE_QUEUE)
         if group == INTAKE:
             raise Unsupported(
                 f"Postgres cannot {removal.step} in the log {name!r}, which has no group: drop the log with `streamfw "

@@ -41,8 +41,12 @@ class PostgresStandardQueues(StandardQueues):
     def __init__(
         self, access: Access, routes: TableRoutes, table_role: DedicatedConnection, available: Callable[[str], None]
     ) -> None:
-        self._role, self._schema, self._statements = access.patient, access.settings.schema, access.statements
-        self._routes, self._table_role, self._available = routes, table_role, available
+        self._role = access.patient
+        self._schema = access.settings.schema
+        self._statements = access.statements
+        self._routes = routes
+        self._table_role = table_role
+        self._available = available
         self._estimates = False
 
     def allow_estimates(self) -> None:
@@ -97,7 +101,9 @@ class PostgresTableQueues(TableQueues):
     """See `TableQueues`. `role` runs the statements, in sessions that keep the ``search_path`` of the service."""
 
     def __init__(self, own_tables: OwnTables, routes: TableRoutes, available: Callable[[str], None]) -> None:
-        self._own_tables, self._routes, self._available = own_tables, routes, available
+        self._own_tables = own_tables
+        self._routes = routes
+        self._available = available
         self.role = SharedConnection("administration of own tables", own_tables.sessions, PATIENT)
 
     async def statuses(self, readers: Sequence[Reader]) -> Sequence[QueueStatus]:

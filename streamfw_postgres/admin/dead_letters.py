@@ -44,7 +44,8 @@ _BATCH = 500
 Origin: TypeAlias = tuple[str, str]
 """The queue and group that a dead letter comes from."""
 
-READY, WAITING = "run_at is null", "run_at is not null"
+READY = "run_at is null"
+WAITING = "run_at is not null"
 # $1 consumer, $2 message ids (null: all), $3 highest id. Leaves out letters that a subscriber is handling. The
 # subquery becomes a hash table. With `= any`, the server would compare each letter with each id.
 _CHOSEN = """m.consumer = $1 and m.{state} and m.id <= $3 and m.lease_until < now()
@@ -149,9 +150,11 @@ class PostgresDeadLetters(DeadLetters):
     def __init__(
         self, role: DedicatedConnection, schema: str, name: str, available: Callable[[str], None], routes: TableRoutes
     ) -> None:
-        self._role, self._routes = role, routes
+        self._role = role
+        self._routes = routes
         self._name = name
-        self._schema, self._sql = schema, statements(schema)
+        self._schema = schema
+        self._sql = statements(schema)
         self._available = available
 
     async def _consumers(self) -> Sequence[int]:
@@ -209,15 +212,20 @@ class PostgresDeadLetters(DeadLetters):
         wanted = None if message_ids is None else list(message_ids)
         consumers = await self._consumers()
         end = await self._role.value(self._sql["end"])
-        total, stay, refused = 0, Counter[Origin](), Counter[str]()
+        total = 0
+        stay = Counter[Origin]()
+        refused = Counter[str]()
         for number, consumer in enumerate(consumers):
-            kept, reasons = Counter[Origin](), Counter[str]()
+            kept = Counter[Origin]()
+            reasons = Counter[str]()
             for state, first in ((READY, -(2**31)), (WAITING, _EARLIEST)):
                 after: tuple[Any, int] | None = (first, 0)
                 while after is not None:
                     work = partial(self._requeued, state, (consumer, wanted, end), after, consumers[number + 1 :])
                     batch = await self._role.run(work)
-                    total, after, kept = total + batch.moved, batch.last, kept + batch.stay
+                    total = total + batch.moved
+                    after = batch.last
+                    kept = kept + batch.stay
                     reasons += batch.refused
             stay |= kept  # the larger part; other consumers have copies of the same letters
             refused |= reasons
@@ -260,7 +268,10 @@ class PostgresDeadLetters(DeadLetters):
     ) -> tuple[Sequence[asyncpg.Record], Sequence[asyncpg.Record], Counter[str]]:
         """Move letters that are rows of a service's table back there. Return the other letters, those that were moved,
         and why some were not."""
-        restorer, plain, moved, refused = Restorer(connection, self._routes), [], [], Counter[str]()
+        restorer = Restorer(connection, self._routes)
+        plain = []
+        moved = []
+        refused = Counter[str]()
         for letter in letters:
             if (row := copied_row(headers.readable(letter["headers"]))) is None:
                 plain.append(letter)

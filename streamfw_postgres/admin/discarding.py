@@ -73,7 +73,10 @@ class StandardRemoval:
     """One removal; see `Discarding.remove`. Each portion is a transaction."""
 
     def __init__(self, role: DedicatedConnection, schema: str, subscription: Subscription, removal: Removal) -> None:
-        self._role, self._schema, self._subscription, self._removal = role, schema, subscription, removal
+        self._role = role
+        self._schema = schema
+        self._subscription = subscription
+        self._removal = removal
         self._windows: dict[str, str] = {}  # the unique keys by message id
 
     def _sql(self, text: str) -> str:
@@ -81,7 +84,9 @@ class StandardRemoval:
 
     async def portions(self, group: str) -> AsyncIterator[Portion]:
         """Remove the messages. `group`: as the table of consumers has it."""
-        role, name, removal = self._role, self._subscription.name, self._removal
+        role = self._role
+        name = self._subscription.name
+        removal = self._removal
         for consumer, first, last, has_unique in await role.fetch(self._sql(_SURVEY), name, group, removal.message_id):
             if has_unique and last is not None:
                 self._windows = {row[0]: row[1] for row in await role.fetch(self._sql(WINDOWS_SQL), name)}
@@ -97,10 +102,12 @@ class StandardRemoval:
                 yield Portion()
 
     async def _remove(self, connection: asyncpg.Connection, consumer: int, ids: Sequence[int]) -> Portion:
-        subscription, removal = self._subscription, self._removal
+        subscription = self._subscription
+        removal = self._removal
         meant = ids, removal.claimed, removal.message_id, removal.prefix, consumer
         rows = await connection.fetch(self._sql(_TAKE), *meant)
-        taken, message_ids = [row[0] for row in rows], [row[1] for row in rows]
+        taken = [row[0] for row in rows]
+        message_ids = [row[1] for row in rows]
         if rows and removal.letter is not None:
             await connection.execute(self._sql("select {schema}.ensure_queue($1)"), subscription.dead_letter)
             for row_id, _, attempts, raw in rows:

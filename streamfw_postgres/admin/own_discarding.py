@@ -39,7 +39,8 @@ async def remove_rows(role: DedicatedConnection, own: OwnRows, removal: Removal)
 
 def _unlocked(own: OwnRows) -> str:
     """Return the condition that no claim has the advisory lock of a row, or that of its key."""
-    sql, lock_of = own.sql, own.claims._lock_of
+    sql = own.sql
+    lock_of = own.claims._lock_of
     free = f"pg_try_advisory_xact_lock_shared({lock_of(sql.id, 0)})"
     if sql.table.key is None:
         return free
@@ -47,7 +48,9 @@ def _unlocked(own: OwnRows) -> str:
 
 
 async def _remove(connection: asyncpg.Connection, own: OwnRows, ids: Sequence[RowId], removal: Removal) -> Portion:
-    sql, claims, arrays = own.sql, own.claims, own.sql.arrays(ids)
+    sql = own.sql
+    claims = own.claims
+    arrays = own.sql.arrays(ids)
     given = f"{sql.name}, {sql.given(map('${}'.format, count(1)))}"
     pending = all_of(sql.is_given(), sql.pending)
     free = all_of(None if removal.claimed else sql.free, _unlocked(own) if sql.table.form == "advisory" else None)

@@ -114,7 +114,8 @@ async def _messages(
     role: DedicatedConnection, sql: TableSql, name: str, where: str, order: str, limit: int, told: str = ""
 ) -> list[tuple[Message, str]]:
     """Return rows as messages, each with its error, or with the text that `told` selects."""
-    table, columns = sql.table, {name: column.base for name, column in sql.shape.columns.items()}
+    table = sql.table
+    columns = {name: column.base for name, column in sql.shape.columns.items()}
 
     def column(role: str, form: str, otherwise: str = "null") -> str:
         return form.format(sql[role]) if role in table.roles else otherwise
@@ -152,7 +153,8 @@ def message_id_of(sql: TableSql) -> str:
 async def read_rows(role: DedicatedConnection, reader: Reader, limit: int) -> list[Message]:
     """Return the first rows that are not leased, the delayed ones last. Raises `BrokerError`."""
     sql = await _sql_on(role, reader.table)
-    due, order = _due(sql, reader.ordered), sql.order() if reader.ordered else sql.order("priority", "due")
+    due = _due(sql, reader.ordered)
+    order = sql.order() if reader.ordered else sql.order("priority", "due")
     found = await _messages(role, sql, reader.name, all_of(sql.pending, sql.free, due), order, limit)
     if reader.table.due and len(found) < limit:
         delayed = all_of(sql.pending, sql.free, f"not ({due})")
@@ -196,7 +198,9 @@ class DeadRows(DeadLetters):
     """The rows that are marked in the column `dead`. Each call is one transaction."""
 
     def __init__(self, role: DedicatedConnection, available: Callable[[str], None], reader: Reader) -> None:
-        self._role, self._available, self._reader = role, available, reader
+        self._role = role
+        self._available = available
+        self._reader = reader
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """See `DeadLetters.list`."""
@@ -229,7 +233,8 @@ class DeadRows(DeadLetters):
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`. If a row would still not be claimed, all stay dead."""
-        (sql, chosen), table = await self._chosen(), self._reader.table
+        sql, chosen = await self._chosen()
+        table = self._reader.table
         values = ", ".join(f"{column} = {value}" for column, value in sql.fresh().items())
         reset = (
             f"with streamfw_c as (update {sql.name} set {values} where {chosen} returning {sql.pending} as pending) "

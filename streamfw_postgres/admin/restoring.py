@@ -24,7 +24,8 @@ class Restorer:
     """For one transaction of `connection`, which has the service's ``search_path``."""
 
     def __init__(self, connection: asyncpg.Connection, routes: TableRoutes) -> None:
-        self._connection, self._routes = connection, routes
+        self._connection = connection
+        self._routes = routes
         self._known: dict[QueueTable, TableSql] = {}
 
     async def restore(self, name: str, row: bytes) -> str | None:
@@ -49,7 +50,10 @@ class _CopiedRow:
     """See `CopiedRow`."""
 
     def __init__(self, connection: asyncpg.Connection, sql: TableSql, text: str) -> None:
-        self._connection, self._sql, self._text, self.facts = connection, sql, text, sql.shape
+        self._connection = connection
+        self._sql = sql
+        self._text = text
+        self.facts = sql.shape
         self._given = f"json_populate_record(null::{sql.name}, $1::text::json) streamfw_r"
         self.fields: dict[str, object] = json.loads(text, parse_int=str)
         if type(self.fields) is not dict:

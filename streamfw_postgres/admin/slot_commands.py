@@ -39,8 +39,10 @@ class SlotCommands(Details):
     """The methods raise `BrokerError`. A *gap* records that the subscribers of a slot may have missed changes."""
 
     def __init__(self, access: Access, readers: LogReaders) -> None:
-        self._access, self._readers = access, readers
-        self._role, self._schema = access.patient, access.settings.schema
+        self._access = access
+        self._readers = readers
+        self._role = access.patient
+        self._schema = access.settings.schema
 
     async def slots(self) -> Sequence[ListedSlot]:
         """Return the replication slots of the server, also those of other programs. With ``log_host=``, the slots of

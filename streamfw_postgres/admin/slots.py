@@ -43,7 +43,9 @@ class SlotListing(msgspec.Struct, frozen=True):
 
 async def list_slots(server: LogServer, gaps: Sequence[Gap]) -> SlotListing:
     """Return the slots of the server whose log is read, and then those of its primary. Raises `BrokerError`."""
-    standby, found, left = await read_standby(server), [], set[str]()
+    standby = await read_standby(server)
+    found = []
+    left = set[str]()
     if standby.error is None:
         place = "standby" if standby.exists else ""
         for slot in await read_slots(server.reader):

@@ -23,8 +23,11 @@ class StandardTableCommands(Pausing, MessageHistory):
     """The methods raise `BrokerError`. `available` wakes the subscribers of a name."""
 
     def __init__(self, access: Access, routes: TableRoutes, available: Callable[[str], None]) -> None:
-        self._access, self._routes, self._available = access, routes, available
-        self._role, self._schema = access.patient, access.settings.schema
+        self._access = access
+        self._routes = routes
+        self._available = available
+        self._role = access.patient
+        self._schema = access.settings.schema
 
     def refuse_table(self, name: str, doing: str, instead: str) -> None:
         """Raise `BrokerRefused` if the messages of `name` are rows of a service's table. `doing` names the command in

@@ -48,8 +48,11 @@ class AdvisoryLocks:
 
     def __init__(self, subscription: Subscription, connect: Connector, like: SessionPool, idle: float) -> None:
         """`like`: the session has the settings of this pool."""
-        name, timeout, settings = subscription.name, like.timeout, like.own(like.timeout)
-        self._connect, self._idle = connect, idle
+        name = subscription.name
+        timeout = like.timeout
+        settings = like.own(like.timeout)
+        self._connect = connect
+        self._idle = idle
         self._most = max(MOST, 2 * subscription.workers * (subscription.batch or 1))
         self._settings = {**settings, "lock_timeout": _WAIT, "idle_session_timeout": f"{idle * 1000:.0f}"}
         self.role = DedicatedConnection(f"advisory locks of {name!r}", self._connected, timeout)
@@ -57,7 +60,8 @@ class AdvisoryLocks:
         self.returned = False
         """Whether rows were given back, which other processes can claim after the next release."""
         self._held: Counter[int] = Counter()  # a session can take a lock several times
-        self._turn, self._settled = asyncio.Lock(), asyncio.Event()
+        self._turn = asyncio.Lock()
+        self._settled = asyncio.Event()
         self._tasks = Supervisor()
 
     async def _connected(self, purpose: str, _: Mapping[str, str]) -> Session:
@@ -75,7 +79,8 @@ class AdvisoryLocks:
     async def begin(self, home: Home, source: TableSource[Row], needed: Callable[[], Collection[int | None]]) -> None:
         """Connect. `needed` returns the locks of the open rows. Raises `BrokerError`, also behind a pooler of
         transactions."""
-        self._needed, self.freed = needed, source.wake
+        self._needed = needed
+        self.freed = source.wake
         self._lost: Callable[[], None] = lambda: source.lost(source.out.lose(list(source.out.rows.values())))
         self._tell: Callable[[], None] = lambda: home.available(source.name)
         await self.role.connect()
@@ -172,7 +177,10 @@ class LockedTable(Generic[Row]):
     `acks_lost`: they also end acknowledged rows that were lost, because the table has no `end_late` for that."""
 
     def __init__(self, plain: Table[Row], locks: AdvisoryLocks, acks_lost: bool) -> None:
-        self._plain, self._locks, self._acks_lost, self.log = plain, locks, acks_lost, plain.log
+        self._plain = plain
+        self._locks = locks
+        self._acks_lost = acks_lost
+        self.log = plain.log
 
     async def renew(self, rows: Sequence[Row]) -> Collection[RowId]:
         await self._locks.ping()

@@ -43,7 +43,8 @@ class AdvisorySource(QueueSource):
 
     _claimer: _AdvisoryClaimer
     _claimer_type = _AdvisoryClaimer
-    _orders_by_shards, _holds_lanes = False, True
+    _orders_by_shards = False
+    _holds_lanes = True
 
     def __init__(
         self, connection: Host, subscription: Subscription, consumer: int, lease: float, locks: AdvisoryLocks
@@ -51,7 +52,8 @@ class AdvisorySource(QueueSource):
         self._locks = locks
         self._advisory = AdvisoryStatements(connection.settings.schema, history_of(subscription))
         super().__init__(connection, subscription, consumer, lease, self._advisory)
-        self._claimer.source, self._ordered = self, subscription.ordered_by is not None
+        self._claimer.source = self
+        self._ordered = subscription.ordered_by is not None
         self._of_row: dict[RowId, tuple[int | None, ...]] = {}
         self._retried: set[RowId] = set()
         self._passed: set[str | None] = set()
@@ -98,7 +100,8 @@ class AdvisorySource(QueueSource):
             return await self._locks.role.fetch(read, ids, inline) if ids else [], more
 
     async def _lock_keys(self, want: int, spared: Mapping[RowId, str | None]) -> list[int]:
-        began, self._passed = time.monotonic(), self._busy_keys()
+        began = time.monotonic()
+        self._passed = self._busy_keys()
         if (
             self._passed
             and began < self._scan_at
@@ -106,7 +109,8 @@ class AdvisorySource(QueueSource):
         ):
             self.wake(self._scan_at - began)
             return []
-        ids, keys = set(spared), {*spared.values(), *self._passed} - {None}
+        ids = set(spared)
+        keys = {*spared.values(), *self._passed} - {None}
         while found := await self._locks.lock(self._advisory.lock_keys, self._claimer.consumer, want, ids, keys):
             if locked := self._noted(found):
                 return locked
@@ -118,7 +122,8 @@ class AdvisorySource(QueueSource):
     def _noted(self, found: Sequence[asyncpg.Record]) -> list[int]:
         """Note the locks of each row. Return the locked rows, and of a key only those before its first other one."""
         of_key = {key: lock for lock, key, row_id in found if row_id is None}
-        ids, stopped = [], set()
+        ids = []
+        stopped = set()
         for lock, key, row_id in found:
             if lock is None:
                 stopped.add(key)

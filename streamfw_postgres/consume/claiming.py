@@ -31,7 +31,8 @@ from .timing import Ticked
 
 __all__ = ["Claimer", "by_priority"]
 
-_by_id, by_priority = attrgetter("id"), attrgetter("priority", "id")
+_by_id = attrgetter("id")
+by_priority = attrgetter("priority", "id")
 # From here on, an empty queue starts again from the first turn. After the last one, a queue is not fair any more.
 _MANY_TURNS = FIRST_TURN + 2**28
 
@@ -101,7 +102,8 @@ class Claimer(Claims[PostgresDelivery]):
 
     async def _move_turn(self, known: int, idle: bool) -> None:
         """In a fair queue, tell publishers the turn of the last claimed row. `known`: what they know."""
-        turn, self.turn = self.turn, FIRST_TURN
+        turn = self.turn
+        self.turn = FIRST_TURN
         if turn > known:
             await self._connection.fetch(self._sql.move_turn, self.consumer, turn)
         if idle and max(turn, known) > _MANY_TURNS:
@@ -117,7 +119,8 @@ class Claimer(Claims[PostgresDelivery]):
         return self._deliveries(rows, claim, len(rows) == want), more
 
     def _deliveries(self, rows: Sequence[Record], claim: Claim, full: bool) -> list[PostgresDelivery]:
-        name, ordered = self._name, self._ordered
+        name = self._name
+        ordered = self._ordered
         batch = [
             PostgresDelivery(
                 name=name, body=b, message_id=m, key=k, attempt=a, timestamp=t, raw_headers=h,

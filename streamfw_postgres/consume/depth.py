@@ -24,7 +24,8 @@ class DepthGauge:
     def __init__(self, upkeep: Upkeep, owner: Supervisor) -> None:
         self.consumer = 0
         self._upkeep = upkeep
-        self._loop, self._wanted = asyncio.get_running_loop(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._wanted = asyncio.Event()
         self._waking = LoopCall(self._wanted.set)
         self._pace = Pace()
         self._values: Mapping[str, float] = {}

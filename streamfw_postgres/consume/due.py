@@ -36,7 +36,9 @@ class DueMessages:
     earlier ones of their key. `advisory`: claims hold advisory locks."""
 
     def __init__(self, host: Host, place: Callable[[], tuple[int, int]], by_key: bool, advisory: bool) -> None:
-        self._host, self._place, self._by_key = host, place, by_key
+        self._host = host
+        self._place = place
+        self._by_key = by_key
         taken = _TAKEN if advisory else "false"
         self._sql = placed(f"select q.id, q.key, q.attempt, {taken} {_FROM_DUE}", host.settings.schema)
 

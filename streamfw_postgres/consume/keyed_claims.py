@@ -29,7 +29,9 @@ from .statements import Statements
 
 __all__ = ["KeyedClaims"]
 
-MANY, FEW = 50, 25  # open messages from which a key is hot, and until it is not any more
+# Open messages from which a key is hot, and until it is not any more.
+MANY = 50
+FEW = 25
 _OTHERS_FIRST = 10.0  # seconds that held keys wait at most for claims to reach the end of the queue
 _survey = msgspec.json.Decoder(Survey).decode
 
@@ -45,7 +47,11 @@ class KeyedClaims:
         starts: KeyedStarts,
         shards: Shards,
     ) -> None:
-        self._connection, self._sql, self._out, self._starts, self._shards = connection, statements, out, starts, shards
+        self._connection = connection
+        self._sql = statements
+        self._out = out
+        self._starts = starts
+        self._shards = shards
         self._hot: set[str] = set()
         self._locked: set[str] = set()
         self._holds_end_at = 0.0
@@ -61,10 +67,12 @@ class KeyedClaims:
         self, request: ClaimRequest, spared: Mapping[int, str | None], batched: Batched | None
     ) -> tuple[Sequence[Record], bool]:
         """Claim once, except for the ids and keys in `spared`. Return the rows, and whether there may be more."""
-        counts, want = self._counts(), request.limit
+        counts = self._counts()
+        want = request.limit
         self._hot = {k for k, count in counts.items() if k is not None and count >= (FEW if k in self._hot else MANY)}
         passed = self._hot | self._locked | {key for key in spared.values() if key is not None}
-        (consumer, member), shards = self._shards.member, self._shards.claimable
+        consumer, member = self._shards.member
+        shards = self._shards.claimable
         if batched is not None and not passed:  # the starts stay where they are, and hold for their old snapshot
             together = await batched.claim(ClaimRequest(consumer, *request[1:5], self._out.tokens(), shards, member))
             if self._shards.token != member:

@@ -56,10 +56,15 @@ class KeyedStarts(RangeStarts):
     def begin(self, now: float, shards: int, passed: set[str]) -> tuple[list[int], list[int], list[int]]:
         """Return the ranges for a claim from `shards` that passes over some keys."""
         if shards & ~self._shards:
-            self.snapshot, self._before, self._ahead = None, {}, {}
-            self._lows, self._aging, self._lagged = dict.fromkeys((0, *self._lows), 0), {}, {}
+            self.snapshot = None
+            self._before = {}
+            self._ahead = {}
+            self._lows = dict.fromkeys((0, *self._lows), 0)
+            self._aging = {}
+            self._lagged = {}
         self._shards = shards
-        back, self._back = self._back, {}
+        back = self._back
+        self._back = {}
         self._move_back(back)
         for key in self._before.keys() - passed:
             before = self._before.pop(key)
@@ -79,7 +84,8 @@ class KeyedStarts(RangeStarts):
 
     def end(self, survey: Survey, taken: list[tuple[int, int]], full: bool) -> None:
         """Move behind what a claim has seen. `taken`: priority and id of its rows."""
-        self.snapshot, self.full = survey.snapshot, full
+        self.snapshot = survey.snapshot
+        self.full = full
         self._move_back(dict(place_of(priority, row_id - 1) for priority, row_id in survey.arrived))
         self._pass_over(key for _, _, key in survey.skipped if key is not None)
         for priority, last in dict(sorted(taken + [row[:2] for row in survey.skipped])).items():
@@ -90,7 +96,8 @@ class KeyedStarts(RangeStarts):
             if place < FIRST_TURN or self._before:
                 self.claimed(place if place < FIRST_TURN else LAST_TURN, self.newest, full)
         if self._before:
-            self._ahead, self._ahead_of = dict(self._lows), set(self._before)
+            self._ahead = dict(self._lows)
+            self._ahead_of = set(self._before)
 
     def _pass_over(self, keys: Iterable[str]) -> None:
         for key in keys:

@@ -32,7 +32,8 @@ class ClaimDeadlines:
     """Sends the claims of one source. `term`: seconds."""
 
     def __init__(self, role: DedicatedConnection, term: float) -> None:
-        self._role, self._term = role, term
+        self._role = role
+        self._term = term
         self.ahead = term / 2
         """Seconds from our wall clock to the deadline of a claim that is made now."""
 
@@ -45,6 +46,7 @@ class ClaimDeadlines:
             if _LATE not in str(error):
                 raise
         server_time: float = await self._role.value("select date_part('epoch', statement_timestamp())")
-        ahead, self.ahead = self.ahead, server_time - time.time() + self._term / 2
+        ahead = self.ahead
+        self.ahead = server_time - time.time() + self._term / 2
         is_in_time = self.ahead > ahead and time.time() - sent < self._term / 2
         return await self.fetch(sql, *values) if is_in_time else []

@@ -24,7 +24,8 @@ class Neighbours:
     """Asks on `role`, which has the lock."""
 
     def __init__(self, role: DedicatedConnection, sql: Statements) -> None:
-        self._role, self._sql = role, sql
+        self._role = role
+        self._sql = sql
         self._pid = 0  # of the session that has the lock
         self._at = 0.0
         self._consumer = 0
@@ -38,7 +39,8 @@ class Neighbours:
         self._at = time.monotonic() + _PAUSE
         try:
             self.exist, _, pid = await self._role.row(self._sql.neighbours, consumer, self._pid)
-            self._pid, self._consumer = pid, consumer
+            self._pid = pid
+            self._consumer = consumer
         except BrokerError:
             self.exist = False  # the next claim has the same error
 

@@ -28,7 +28,8 @@ __all__ = ["STANDS_BY", "BurstTimer", "Poll", "Poller"]
 
 _FIRST_PAUSE = 0.004  # seconds until the first poll after ``p=``, for commits that were under way
 # Seconds between two polls for each process that divides the keys, at least: if they find much, and if they do not.
-_LEAST_PAUSE, _PAUSE_PER_MEMBER = 0.003, 0.016
+_LEAST_PAUSE = 0.003
+_PAUSE_PER_MEMBER = 0.016
 _FLOWS = 0.5  # mean news of a poll, from which an empty one is followed by another
 STANDS_BY = -1  # leaves rows to the leader until they are a quarter of a poll old
 
@@ -86,7 +87,9 @@ class BurstTimer:
     """Calls `look` after ``p=``, and again after pauses that grow to `poll`, because silent commits may end later."""
 
     def __init__(self, look: Callable[[], None], poll: float) -> None:
-        self._look, self._poll, self._members = look, poll, 1.0
+        self._look = look
+        self._poll = poll
+        self._members = 1.0
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = False
 
@@ -125,7 +128,9 @@ class Poller:
     """Polls about every `poll` seconds. `next_at`: when the next time is, by the loop's clock."""
 
     def __init__(self, connection: SharedConnection, schema: str, poll: float, owner: Supervisor) -> None:
-        self._connection, self._sql, self.poll = connection, placed(_POLL, schema), poll
+        self._connection = connection
+        self._sql = placed(_POLL, schema)
+        self.poll = poll
         self._sources: set[Polled] = set()
         self._signal = Signal()
         self._wants_extra = False
@@ -150,7 +155,8 @@ class Poller:
         """Poll for all sources that wait for messages, as soon as that takes at most a fifth of the time, or half
         while polls find much. Processes that divide the keys also divide that time."""
         # A source that becomes busy before that poll is left out of it, and ticks by `next_at` instead.
-        self._wants_extra, self.next_at = True, 0.0
+        self._wants_extra = True
+        self.next_at = 0.0
         self._signal.set()
 
     def burst_began(self) -> None:
@@ -197,7 +203,8 @@ class Poller:
         return max(_PAUSE_PER_MEMBER * (self.members - 1), 4 * took * self.members)
 
     async def _poll(self) -> None:
-        is_extra, self._wants_extra = self._wants_extra, False
+        is_extra = self._wants_extra
+        self._wants_extra = False
         queues = {source: queue for source in self._sources if (queue := source.to_poll(is_extra))}
         if not (sources := list(queues)):
             return

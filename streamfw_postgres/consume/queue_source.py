@@ -72,7 +72,9 @@ class QueueSource(TableSource[PostgresDelivery]):
         self, connection: Host, subscription: Subscription, consumer: int, lease: float, sql: Statements | None = None
     ) -> None:
         self.subscription = subscription
-        self._connection, name, settings = connection, subscription.name, connection.settings
+        self._connection = connection
+        name = subscription.name
+        settings = connection.settings
         self._history = history = history_of(subscription)
         plain = connection.statements
         self._sql = sql = sql or (plain if history is None else Statements(settings.schema, history))
@@ -189,7 +191,8 @@ class QueueSource(TableSource[PostgresDelivery]):
         """See `Polled.to_poll`."""
         if not self._timing.joins_poll(is_extra, self._can_batch, self._ticks.scans_quickly):
             return None
-        consumer, paused = self._claimer.consumer, self._timing.is_paused
+        consumer = self._claimer.consumer
+        paused = self._timing.is_paused
         if self._keyed and self._shards is not None:
             shards = self._shards.claimable
             return Poll(consumer, shards, paused, self.out.tokens()) if shards else None
@@ -317,7 +320,8 @@ class QueueSource(TableSource[PostgresDelivery]):
 
     async def _register(self) -> None:
         """Register the group again, which may have another id now."""
-        name, group = self.subscription.name, self.subscription.group
+        name = self.subscription.name
+        group = self.subscription.group
         consumer = await self._claims.value(self._sql.register_group, name, group)
         self._claimer.consumer = self._depth.consumer = consumer
         if self.forgot is not None and is_broadcast(name):

@@ -106,7 +106,8 @@ class RangeStarts:
         if priorities[-1] == FIRST_TURN:
             known = (self.fair_time + 1 - FIRST_TURN << _IDS) - 1
             start = starts[-1] if self.full else min(starts[-1], known)
-            ranges[0][-1], ranges[1][-1] = FIRST_TURN + (start >> _IDS), start & (1 << _IDS) - 1
+            ranges[0][-1] = FIRST_TURN + (start >> _IDS)
+            ranges[1][-1] = start & (1 << _IDS) - 1
         if (other := self.other_priority(priorities)) is not None:
             first = priorities.index(other) + 1
             for column in ranges:
@@ -123,7 +124,9 @@ class RangeStarts:
 
     def _turn(self, now: float) -> None:
         if now - self._turned >= _LAG:
-            self._lagged, self._aging, self._turned = self._aging, dict(self._lows), now
+            self._lagged = self._aging
+            self._aging = dict(self._lows)
+            self._turned = now
 
     def claimed(self, priority: int, last: int, full: bool, first: int | None = None) -> None:
         """Note that a claim has taken rows up to id `last` of `priority`. `full`: it got as many as it asked for.

@@ -41,9 +41,14 @@ class MessageTable:
         subscription: Subscription,
         lease: float,
     ) -> None:
-        self._role, self._claims, self._upkeep, self._sql, self._lease = role, claims, upkeep, statements, lease
+        self._role = role
+        self._claims = claims
+        self._upkeep = upkeep
+        self._sql = statements
+        self._lease = lease
         upkeep.role.serve(lease)
-        self._group, self._dead_letter = subscription.group, subscription.dead_letter
+        self._group = subscription.group
+        self._dead_letter = subscription.dead_letter
         self.member: tuple[int, int] | None = None
         self.holder: tuple[int, int] | None = None
         """The first arguments of `Statements.put_back`, for a source that holds keys."""

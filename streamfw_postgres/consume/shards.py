@@ -77,12 +77,20 @@ class Shards:
         give_back: Callable[[set[int]], Awaitable[None]],
         tell: Callable[[], None],
     ) -> None:
-        self._role, self._upkeep, self._sql, self._out = role, upkeep, statements, out
-        self._lease, self._poll, self.keyed = lease, poll, keyed
+        self._role = role
+        self._upkeep = upkeep
+        self._sql = statements
+        self._out = out
+        self._lease = lease
+        self._poll = poll
+        self.keyed = keyed
         self._permits = permits if permits is not None and permits.total is not None else None
         self._allowed = self._fairly_allowed = 0
         self._allow(0, 0)
-        self._gained, self._lost, self._give_back, self._tell = gained, lost, give_back, tell
+        self._gained = gained
+        self._lost = lost
+        self._give_back = give_back
+        self._tell = tell
         self.consumer = consumer
         self.token = 0
         self._address = address
@@ -120,7 +128,8 @@ class Shards:
 
     def _allow(self, allowed: int, fairly: int) -> None:
         """Use at most `allowed` permits, and not more than is fair. The rest is given up soon."""
-        self._allowed, self._fairly_allowed = min(allowed, fairly), fairly
+        self._allowed = min(allowed, fairly)
+        self._fairly_allowed = fairly
         if self._permits is not None:
             self._permits.allow(self._allowed)
 
@@ -157,7 +166,8 @@ class Shards:
     def lose(self) -> None:
         """Note that all shards are lost."""
         self.token = self._mine = 0
-        self._given_up, self._asked = self._asked, self._new_token()
+        self._given_up = self._asked
+        self._asked = self._new_token()
         self._leaving.clear()
         self._allow(0, 0)
         self.look()
@@ -168,7 +178,8 @@ class Shards:
 
     async def leave(self, timeout: float) -> None:
         """Give up all shards. Raises `BrokerError`."""
-        token, self.token = self.token or self._asked, 0
+        token = self.token or self._asked
+        self.token = 0
         tokens = [token, self._given_up] if self._given_up else [token]
         await asyncio.gather(*(self._upkeep.leave(self.consumer, one, timeout) for one in tokens))
         self._has_left = True
@@ -214,12 +225,16 @@ class Shards:
         """Renew our row, give up what is free to go, and take what is free to take."""
         loop = asyncio.get_running_loop()
         gone = self._emptied()
-        kept, known, sent = self._mine & ~_bits(gone), self.token, loop.time()
+        kept = self._mine & ~_bits(gone)
+        known = self.token
+        sent = loop.time()
         token = known or self._asked
         self._renew_at = self._upkeep.next(sent, RENEW_AFTER * self._lease)
-        total, used = None, 0
+        total = None
+        used = 0
         if self._permits is not None:
-            total, used = self._permits.total, max(self._permits.in_use, self._fairly_allowed)
+            total = self._permits.total
+            used = max(self._permits.in_use, self._fairly_allowed)
         answer = await self._upkeep.share(self._lease, self.consumer, token, self._lease, kept, total, used)
         if self.token != known:  # it was lost by our clock meanwhile
             return
@@ -238,7 +253,9 @@ class Shards:
         self._allow(allowed, fairly)
         for shard in gone:
             del self._leaving[shard]
-        self._mine, self._until, self.token = mine, sent + VALID_FOR * self._lease, token
+        self._mine = mine
+        self._until = sent + VALID_FOR * self._lease
+        self.token = token
         if gained:
             self._gained()
         if gone or returned or not known:

@@ -316,7 +316,8 @@ class Statements:
         self.ack_ordered = made(removing(_ACK, history), fence=fence(3))
         self.settle_others = made(SETTLE_OTHERS, kept=kept(history, ENDED), **_LEASED, fence="")
         self.settle_others_ordered = made(SETTLE_OTHERS, kept=kept(history, ENDED), **_LEASED, fence=fence(7))
-        self.renew, self.unseen = made(_RENEW), made(_UNSEEN)
+        self.renew = made(_RENEW)
+        self.unseen = made(_UNSEEN)
         self.depth = made(_DEPTH)
         self.ensure_queue = made("select {schema}.ensure_queue($1)")
         self.remove_group = made("select coalesce({schema}.remove_group($1, $2), 0)")
@@ -329,8 +330,10 @@ class Statements:
         self.orphans = made(_ORPHANS)
         self.turned_back = made(_TURNED_BACK)
         self.usual_priority = made(USUAL_SQL)
-        self.make_fair, self.join_turns = made(MAKE_FAIR_SQL), made(JOIN_TURNS_SQL)
-        self.move_turn, self.restart_turns = made(MOVE_TURN_SQL), made(RESTART_TURNS_SQL)
+        self.make_fair = made(MAKE_FAIR_SQL)
+        self.join_turns = made(JOIN_TURNS_SQL)
+        self.move_turn = made(MOVE_TURN_SQL)
+        self.restart_turns = made(RESTART_TURNS_SQL)
         self.register_group = made("select {schema}.register_group($1, $2)")
         # The same with $3, the queue of its dead letters or null.
         self.subscribe = self.register_group + made(", (select {schema}.ensure_queue($3) where $3::text is not null)")
@@ -346,7 +349,9 @@ class Statements:
         # $1 ids, $2 tokens. Sizes of bodies that were too large for the claim.
         self.sizes = made(f"select id, octet_length(body) {ours}")
         self.bodies = made(f"select id, body {ours}")
-        self.seen, self.share_keys, self.leave = made(_SEEN), made(_SHARE), made(_LEAVE)
+        self.seen = made(_SEEN)
+        self.share_keys = made(_SHARE)
+        self.leave = made(_LEAVE)
         # $1 ids, $2 tokens, $3 attempts.
         self.attempts = made(
             "update {schema}.message m set attempt = u.attempt "

@@ -25,7 +25,8 @@ __all__ = ["Ticks"]
 
 log = logging.getLogger("streamfw.postgres")
 # Seconds that a tick may take. After some slower ones in a row, or one that is much slower, scans move away.
-_SLOW, _MOST_SLOW = 0.02, 3
+_SLOW = 0.02
+_MOST_SLOW = 3
 _UNSEEN = 1.0  # seconds without a new scan, after which each tick is followed by a claim
 _LONGEST_REST = 30.0  # seconds between two scans
 

@@ -40,7 +40,9 @@ __all__ = ["BURST", "ClaimTiming", "Tick", "Ticked"]
 BURST = 0.06  # seconds for which a burst lasts after its latest sign
 SPACING = 0.016  # seconds. A relay pays a claim, a request to its broker and a delete, however few rows it has
 _TIMER_SLACK = 0.001  # seconds by which a timer may fire early
-_LEAST_GAP, _GAP_PER_SECOND = 0.02, 20  # seconds between two ticks: at least, and for each second that they take
+# Seconds between two ticks: at least, and for each second that they take.
+_LEAST_GAP = 0.02
+_GAP_PER_SECOND = 20
 _BUSY_TICK = 0.25  # seconds from a poll's finding to the tick, while claims run anyway
 
 

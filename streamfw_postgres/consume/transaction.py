@@ -177,7 +177,8 @@ class HandlerTransaction(PooledTransaction):
         return self._removal(self._ids, self._tokens, guarded, by_place)
 
     def _removal(self, ids: list[int], tokens: list[int], guarded: bool, by_place: bool = False) -> list[Statement]:
-        queue, member = self._queue, self._queue.fence()
+        queue = self._queue
+        member = self._queue.fence()
         single = len(ids) == 1
         rows = (*ids, *tokens) if single else (ids, tokens)
         ack = handler_ack(queue.schema, queue.history, bool(member), single, guarded, by_place, queue.statements.leased)
@@ -220,7 +221,8 @@ class HandlerTransaction(PooledTransaction):
             await self.link.execute("rollback")  # a renewal may have moved a row
         if await self._removed(script):
             return
-        source, ours = self._source, set()
+        source = self._source
+        ours = set()
         if len(self._ids) > 1:
             await self.link.execute("rollback; begin; set local search_path = pg_catalog")
             ours = {r[0] for r in await self.link.fetch(self._queue.statements.ours, self._ids, self._tokens)}

@@ -28,7 +28,8 @@ class Upkeep:
     """All methods raise `BrokerError`. `looking`: for statements that may be slow."""
 
     def __init__(self, renewing: SessionPool, looking: SharedConnection, statements: Statements) -> None:
-        self._pool, self._sql = renewing, statements
+        self._pool = renewing
+        self._sql = statements
         self.role = SharedConnection("renewing", renewing, patience=0.0)
         self._phase = random.random()  # so that processes do not meet at the same rows
         self._renewals = cache(lambda lease: Combined(partial(self._renew, lease)))
@@ -58,7 +59,8 @@ class Upkeep:
 
     async def share(self, lease: float, *arguments: object) -> asyncpg.Record | None:
         """Renew a member; see `Statements.share_keys`. Return None if its group was removed."""
-        until, pause = time.monotonic() + self._limit(lease), 0.01
+        until = time.monotonic() + self._limit(lease)
+        pause = 0.01
         while True:
             row = await self._apart_if_locked(self._shares(lease), self._sql.share_keys, arguments, self._limit(lease))
             if row["free"] or not row["known"]:

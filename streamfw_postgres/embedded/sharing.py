@@ -66,7 +66,8 @@ class Shared:
 
     def leave(self, stop: Callable[[], Steps]) -> Steps:
         """Stop being a user. Runs `stop` if there is no other. Does nothing if this user has never joined."""
-        use, self._use = self._use, None
+        use = self._use
+        self._use = None
         if use is None:
             return
         try:

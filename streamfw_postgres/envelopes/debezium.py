@@ -27,8 +27,10 @@ __all__ = ["DebeziumForm", "DebeziumOptions"]
 
 _encode: Final = msgspec.json.encode
 _RUN: Final = str(uuid.uuid4())
-_TEXT, _LONG = schema("string"), schema("int64")
-_MAYBE_TEXT, _MAYBE_LONG = schema("string", True), schema("int64", True)
+_TEXT = schema("string")
+_LONG = schema("int64")
+_MAYBE_TEXT = schema("string", True)
+_MAYBE_LONG = schema("int64", True)
 _SNAPSHOTS: Final = "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental"
 _SOURCE: Final = struct_of(
     version=_TEXT,
@@ -87,7 +89,8 @@ class DebeziumForm:
     """The events of one table."""
 
     def __init__(self, relation: Relation, facts: TableFacts, options: DebeziumOptions) -> None:
-        self._options, self._key_names = options, facts.key
+        self._options = options
+        self._key_names = facts.key
         self._fields: dict[str, Schema] = {}
         self._key_only: list[JsonColumn] = []  # for an old row of which the log has only the key
         self.left_out: list[str] = []
@@ -95,7 +98,8 @@ class DebeziumForm:
         columns = self._columns(relation, facts)
         key = [columns[name]._replace(write=_as_java(columns[name].write, self._fields[name])) for name in facts.key]
         self._json = RowJson(list(columns.values()), key)
-        self._inserted, self._struct_key = self._json.inserted, options.key == "struct" and bool(key)
+        self._inserted = self._json.inserted
+        self._struct_key = options.key == "struct" and bool(key)
         context = {
             "connectorLogicalName": options.prefix or "",
             "taskId": "0",
@@ -104,14 +108,17 @@ class DebeziumForm:
         }
         self._headers = Headers({f"__debezium.context.{name}": value for name, value in context.items()})
         self._names = tuple(map(_encode, (options.prefix, facts.database, relation.schema, relation.table)))
-        self._head, self._tail, self._key_template = b'{"before":', b"", b"%b"
+        self._head = b'{"before":'
+        self._tail = b""
+        self._key_template = b"%b"
         if options.schemas:
             self._add_schemas(f"{options.prefix}.{relation.schema}.{relation.table}")
         self._transaction: Transaction | None = None
         self._pieces = (b"", b"", b"", b"")
 
     def _columns(self, relation: Relation, facts: TableFacts) -> dict[str, JsonColumn]:
-        options, columns = self._options, {}
+        options = self._options
+        columns = {}
         for place, column in enumerate(relation.columns):
             name = column.name
             kind = connect_type(facts.types, column.type_oid, column.modifier, options.decimals)
@@ -120,7 +127,8 @@ class DebeziumForm:
                     self.left_out.append(name)
                     continue
                 kind = STRING if options.schemas else STRING._replace(write=relation.types[place].json)
-            default, required = default_of(kind, facts.defaults.get(name)), name in facts.required
+            default = default_of(kind, facts.defaults.get(name))
+            required = name in facts.required
             self._fields[name] = kind.schema | {"optional": kind.schema["optional"] or not required}
             if default:
                 self._fields[name]["default"] = msgspec.Raw(default)
@@ -142,7 +150,8 @@ class DebeziumForm:
             ts_ns=_MAYBE_LONG,
         ) | {"name": f"{name}.Envelope", "version": 2}
         key = struct_of(**{one: self._fields[one] for one in self._key_names}) | {"name": f"{name}.Key"}
-        self._head, self._tail = b'{"schema":%b,"payload":{"before":' % _encode(event), b"}"
+        self._head = b'{"schema":%b,"payload":{"before":' % _encode(event)
+        self._tail = b"}"
         self._key_template = b'{"schema":%b,"payload":%%b}' % literal(key)
 
     def messages(self, row: ChangedRow, change: Message) -> Sequence[Part]:
@@ -160,7 +169,8 @@ class DebeziumForm:
         before = json_object(self._json.columns if row.has_old_row else self._key_only, old)
         if new is None:
             return self._deleted(row, self._key(row, old), before, headers)
-        after, new_key = json_object(self._json.columns, new), self._key(row, new)
+        after = json_object(self._json.columns, new)
+        new_key = self._key(row, new)
         if old is None or (old_key := self._key(row, old)) == new_key:
             return ((new_key, self._event(row, b"u", before, after), headers),)
         return (
@@ -186,7 +196,8 @@ class DebeziumForm:
         """Write the pieces that the events of a transaction share."""
         self._transaction = transaction = row.transaction
         prefix, database, namespace, table = self._names
-        committed, now = round(transaction.committed_at * 10**6), time.time_ns()
+        committed = round(transaction.committed_at * 10**6)
+        now = time.time_ns()
         copied = row.operation == "snapshot"
         previous = b'\\"%d\\"' % transaction.previous if transaction.previous and not copied else b"null"
         self._pieces = (

@@ -164,9 +164,11 @@ def _double(raw: bytes) -> bytes:
 def _decimal(decimals: Decimals, scale: int | None, precision: int | None = None) -> ConnectType:
     write: Writer = partial(_precise, scale)
     if decimals == "double":
-        form, write = schema("double"), _double
+        form = schema("double")
+        write = _double
     elif decimals == "string":
-        form, write = schema("string"), partial(_decimal_text, scale)
+        form = schema("string")
+        write = partial(_decimal_text, scale)
     elif scale is None:
         return ConnectType(_VARIABLE, write, write(b"0"))
     else:
@@ -206,7 +208,8 @@ def _line(raw: bytes) -> bytes:
 
 
 def _shape(kind: str, raw: bytes) -> bytes:
-    numbers, extensions = [float(one) for one in _numbers(raw)], {"type": kind}
+    numbers = [float(one) for one in _numbers(raw)]
+    extensions = {"type": kind}
     if kind == "box":
         numbers = [numbers[place] for place in (0, 1, 0, 3, 2, 3, 2, 1, 0, 1)]
     elif kind == "polygon" and numbers[:2] != numbers[-2:]:
@@ -243,7 +246,8 @@ def _string(name: str, computed: bytes | None = None, **more: object) -> Connect
 
 
 STRING: Final = ConnectType(schema("string"), text_json, unchanged=_encode(PLACEHOLDER))
-_DOUBLE, _SRID = schema("double"), schema("int32", True)
+_DOUBLE = schema("double")
+_SRID = schema("int32", True)
 _POINT: Final = named(
     struct_of(x=_DOUBLE, y=_DOUBLE, wkb=schema("bytes", True), srid=_SRID),
     "data.geometry.Point",
@@ -313,7 +317,8 @@ def connect_type(types: Mapping[int, SqlType], oid: int, modifier: int, decimals
         base = connect_type(types, sql.base, sql.modifier, decimals)
         return base and base._replace(computed=None)
     if sql.element:
-        element, inner = types[sql.element], connect_type(types, sql.element, modifier, decimals)
+        element = types[sql.element]
+        inner = connect_type(types, sql.element, modifier, decimals)
         return None if inner is None or element.base or element.name in _NO_ARRAYS else _array(element, inner)
     if sql.labels is not None:
         return _string("data.Enum", b"", parameters={"allowed": sql.labels})
@@ -340,7 +345,8 @@ def _scalar(name: str, modifier: int, decimals: Decimals) -> ConnectType | None:
         form = named("int64" if micro else "int32", f"time.{micro}Time")
         return ConnectType(form, lambda raw: b"%d" % (_clock(raw) // unit), b"0", computed=b"00:00:00")
     if name == "timestamptz":
-        form, write = named("string", "time.ZonedTimestamp"), partial(_zoned_timestamp, 6 if modifier < 0 else modifier)
+        form = named("string", "time.ZonedTimestamp")
+        write = partial(_zoned_timestamp, 6 if modifier < 0 else modifier)
         return ConnectType(form, write, b'"1970-01-01T00:00:00Z"', computed=b"1970-01-01 00:00:00+00")
     if name == "numeric":  # Debezium reads a negative scale as a large one
         return _decimal(decimals, None) if modifier < 0 else _decimal(decimals, (modifier - 4) & 0xFFFF, modifier >> 16)

@@ -48,7 +48,8 @@ class PlainForms:
         if row.operation not in INSERTS:
             return ((change.key, self._json.change(row), NO_HEADERS),)
         if row.transaction is not self._transaction:
-            self._transaction, self._template = row.transaction, self._json.template(row)
+            self._transaction = row.transaction
+            self._template = self._json.template(row)
         after, key = self._inserted(row.data)
         return ((change.key, self._template % (after, b"null", key), NO_HEADERS),)
 

@@ -22,7 +22,9 @@ class EarlyMarks:
     """The marks of one consumer in one transaction. `rows` have different message ids, and no former tag."""
 
     def __init__(self, sql: Mapping[str, str], rows: Sequence[Wanted]) -> None:
-        self._sql, self._rows, self._consumer = sql, rows, rows[0][0]
+        self._sql = sql
+        self._rows = rows
+        self._consumer = rows[0][0]
         self._new: dict[Wanted, bool] = {}
         self._asked: set[str] = set()
         self.are_new = False
@@ -40,7 +42,8 @@ class EarlyMarks:
 
     async def written(self, status: str, link: Pooled) -> None:
         """Read the answer to `statement`."""
-        count, rows = int(status.rpartition(" ")[2]), self._rows
+        count = int(status.rpartition(" ")[2])
+        rows = self._rows
         if count == len(rows):
             self.note_inserted()
         elif count > len(rows):

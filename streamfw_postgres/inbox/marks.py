@@ -47,7 +47,8 @@ class PostgresMarks(Marks):
         schema: str,
         ready: Callable[[], Awaitable[None]],
     ) -> None:
-        self._role, self._ready = role, ready
+        self._role = role
+        self._ready = ready
         self._renewing = renewing
         names = ("ADD", "KNOWN", "PROBE", "TAKEN", "CLAIM", "FINISH", "RELEASE", "RENEW", "OWN", "PRUNE", "EXPIRE")
         early = ("EARLY", "EARLY_PLAIN", "EARLY_SINGLE", "AFTER_ACK", "WITH_ACK", "INSERTED", "UNMARK")
@@ -68,7 +69,8 @@ class PostgresMarks(Marks):
         elif not isinstance(unit, PostgresUnit):
             raise BrokerRefused("the inbox cannot use this transaction: it is not one of this Postgres broker")
         else:
-            rows, early = _rows(consumer, wanted), unit.terms.marks
+            rows = _rows(consumer, wanted)
+            early = unit.terms.marks
             known = early.answers(rows) if isinstance(early, EarlyMarks) else None
             try:
                 added = await _answers(unit.link.fetch, self._sql["ADD"], rows, known)
@@ -184,7 +186,8 @@ class PostgresMarkStore(MarkStore):
     """See `MarkStore`."""
 
     def __init__(self, access: Access) -> None:
-        self._access, self._schema = access, access.settings.schema
+        self._access = access
+        self._schema = access.settings.schema
         self._marks: PostgresMarks | None = None
 
     def marks(self) -> Marks:
@@ -205,7 +208,8 @@ class PostgresMarkStore(MarkStore):
     async def prune_inbox(self, age: float) -> int:
         """Remove the marks that are older than `age` seconds, in small steps. Return their number. Messages that come
         again later count as new. Raises `BrokerError`."""
-        removed, marks = 0, self.marks()
+        removed = 0
+        marks = self.marks()
         while count := await marks.prune(age, _STEP):
             removed += count
         return removed

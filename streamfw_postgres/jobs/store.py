@@ -71,8 +71,12 @@ class PostgresRecords(Records):
     seals = True
 
     def __init__(self, schema: str, write: Fetch, reader: _Reader | None = None, has_details: bool = False) -> None:
-        self._schema, self._write, self._own_reader, self._has_details = schema, write, reader, has_details
-        self._sql, self._part = _statements(schema, has_details), JOB_DETAILS if has_details else JOBS
+        self._schema = schema
+        self._write = write
+        self._own_reader = reader
+        self._has_details = has_details
+        self._sql = _statements(schema, has_details)
+        self._part = JOB_DETAILS if has_details else JOBS
 
     def detailed(self) -> Records:
         """See `Records.detailed`."""
@@ -192,7 +196,8 @@ class PostgresRecords(Records):
         self, ending: str, name: str | None, state: JobState | None, before: Position, limit: int
     ) -> Sequence[asyncpg.Record]:
         equal = {column: value for column, value in (("name", name), ("state", state)) if value is not None}
-        sql, reader = self._sql["_".join(["list", *equal]) + ending], await self._reader(JOB_LISTS)
+        sql = self._sql["_".join(["list", *equal]) + ending]
+        reader = await self._reader(JOB_LISTS)
         return await reader.fetch(sql, *before, limit, *equal.values())
 
     async def complete(self, keys: Sequence[str]) -> Sequence[str]:
@@ -247,8 +252,10 @@ class PostgresJobStore(JobStore):
     """See `JobStore`. Reads do not wait behind writes, so that a locked record delays no cancellation."""
 
     def __init__(self, access: Access) -> None:
-        self._access, self._schema = access, access.settings.schema
-        self._reading, self._writing = access.shared("reading jobs"), access.shared("writing jobs")
+        self._access = access
+        self._schema = access.settings.schema
+        self._reading = access.shared("reading jobs")
+        self._writing = access.shared("writing jobs")
         self._records = PostgresRecords(self._schema, self._write, self._reader)
 
     def jobs(self, unit: UnitOfWork | None = None) -> Records:

@@ -44,9 +44,14 @@ log = logging.getLogger("streamfw.postgres")
 LINGER = 0.05  # seconds
 STUCK = 0.5  # seconds of one statement. Less would multiply the statements just when the server is busy
 DENSE = 0.01  # mean seconds between the claims of all processes that divide the keys, below which acknowledgements wait
-_REST, _LONGEST_REST = 0.5, 0.05  # the share of a statement's duration that it leaves to each other member, and seconds
+# The share of a statement's duration that it leaves to each other member, and seconds.
+_REST = 0.5
+_LONGEST_REST = 0.05
 LONG_WALK = 24  # pages of the index, from which a claim by range starts is cheaper
-_ALONE, _ALONE_PER_PAGE, _LONGEST_ALONE = 1.0, 0.2, 120.0  # seconds until a source tries again
+# Seconds until a source tries again.
+_ALONE = 1.0
+_ALONE_PER_PAGE = 0.2
+_LONGEST_ALONE = 120.0
 
 
 class _Claim(NamedTuple):
@@ -66,12 +71,16 @@ class StatementBatcher:
 
     def __init__(self, pool: SessionPool, sql: str, poller: Poller, keyed: bool, owner: Supervisor) -> None:
         self.connection = SharedConnection("claiming and settling", pool, patience=0.0)
-        self._sql, self._poller, self._keyed = sql, poller, keyed
+        self._sql = sql
+        self._poller = poller
+        self._keyed = keyed
         self._claims: dict[int, _Claim] = {}
         self._acks: list[_Ack] = []
         self._signal = Signal()
         self._tasks = owner.child()
-        self._claimed_at, self._acks_due, self._gap = 0.0, math.inf, 1.0
+        self._claimed_at = 0.0
+        self._acks_due = math.inf
+        self._gap = 1.0
         self._timer: asyncio.TimerHandle | None = None
         self._watch: asyncio.TimerHandle | None = None
         self._sent_at = math.inf  # of the running statement
@@ -131,7 +140,9 @@ class StatementBatcher:
         if left <= 0:
             self._is_stuck = True
             _end([*self._claims.values(), *self._acks], None)
-            self._claims, self._acks, self._acks_due = {}, [], math.inf
+            self._claims = {}
+            self._acks = []
+            self._acks_due = math.inf
         elif left < math.inf:
             self._watch = asyncio.get_running_loop().call_later(left + 0.001, self._look_at_statement)
 
@@ -140,13 +151,16 @@ class StatementBatcher:
         while True:
             now = time.monotonic()
             if self._claims:
-                self._gap, self._claimed_at = 0.9 * self._gap + 0.1 * min(now - self._claimed_at, 0.2), now
+                self._gap = 0.9 * self._gap + 0.1 * min(now - self._claimed_at, 0.2)
+                self._claimed_at = now
             elif now < self._acks_due:
                 await self._signal.wait()
                 continue
             claims = [one for one in self._claims.values() if not one.answer.done()]  # others were cancelled
             acks = [one for one in self._acks if not one.answer.done()]
-            self._claims, self._acks, self._acks_due = {}, [], math.inf
+            self._claims = {}
+            self._acks = []
+            self._acks_due = math.inf
             self._sent_at = now
             try:
                 if self._watch is None:
@@ -161,7 +175,8 @@ class StatementBatcher:
             except asyncio.CancelledError:
                 _end([*claims, *acks], BrokerClosed("the connection to Postgres was closed"))
                 raise
-            self._sent_at, self._is_stuck = math.inf, False
+            self._sent_at = math.inf
+            self._is_stuck = False
             has_claimed = bool(claims)
             del claims, acks  # or an idle process would keep their bodies
             rest = _REST * min(took, self.connection.took) * (self._members - 1)  # a single slow statement says little

@@ -59,8 +59,11 @@ class OpenLog(ReadableLog):
     """See `ReadableLog`. It also applies the log's retention. `start`: where a new group begins."""
 
     def __init__(self, table: LogTable, start: Position = "earliest", owner: Supervisor | None = None) -> None:
-        self.table, self.start = table, start
-        self.name, self.identity, self.epoch = table.name, table.identity, table.identity
+        self.table = table
+        self.start = start
+        self.name = table.name
+        self.identity = table.identity
+        self.epoch = table.identity
         self._unwatch: Callable[[], None] | None = None
         self._trimmed = asyncio.get_running_loop().time() - 55.0
         self._tasks = Supervisor(owner)

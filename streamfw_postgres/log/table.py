@@ -22,7 +22,9 @@ from streamfw_postgres.settings import Settings
 
 ONCE = 300.0
 """Seconds for which the token of an append is remembered."""
-_MOST, _MOST_BYTES = 1000, 8 * 1024 * 1024  # of one statement
+# Of one statement.
+_MOST = 1000
+_MOST_BYTES = 8 * 1024 * 1024
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 # The log, the columns of the content, delays, tokens, and `ONCE`.
@@ -69,8 +71,12 @@ class LogTable:
     `Removed` after the log was dropped."""
 
     def __init__(self, host: LogHost, number: int, name: str, partitions: int, intake: int) -> None:
-        self.host, self.id, self.name, self.partitions = host, number, name, partitions
-        self.identity, self.intake = f"log:{number}", intake
+        self.host = host
+        self.id = number
+        self.name = name
+        self.partitions = partitions
+        self.identity = f"log:{number}"
+        self.intake = intake
         self._appends = Combined(self._append_all)
 
     async def fetch(self, sql: str, *values: object, role: DedicatedConnection | None = None) -> list[asyncpg.Record]:

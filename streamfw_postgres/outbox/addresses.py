@@ -44,7 +44,8 @@ class PostgresAddresses(StoredAddresses):
     end that transaction, so rights are checked first."""
 
     def __init__(self, schema: str, fetch: Callable[[str, Sequence[object]], Awaitable[object]]) -> None:
-        self._schema, self._fetch = schema, fetch
+        self._schema = schema
+        self._fetch = fetch
 
     async def _value(self, table: str, right: str, sql: str, *values: object) -> object:
         if not await self._fetch(_MAY, [self._schema, table, right]):

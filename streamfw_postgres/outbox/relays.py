@@ -35,7 +35,9 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
     """See `RelayRegistry` and `HeldRows`. One relay uses it."""
 
     def __init__(self, access: Access, available: Callable[[str], None]) -> None:
-        self._access, self._schema, self._available = access, access.settings.schema, available
+        self._access = access
+        self._schema = access.settings.schema
+        self._available = available
         self._role = access.shared("outbox")
         self._slow = access.shared("outbox", 120.0)  # reads whole queues
         self._consumer: int | None = None
@@ -125,7 +127,8 @@ class PostgresRelayStore(RelayStore):
     """See `RelayStore`. `available` wakes the subscribers of a queue."""
 
     def __init__(self, access: Access, available: Callable[[str], None]) -> None:
-        self._access, self._available = access, available
+        self._access = access
+        self._available = available
 
     def relays(self) -> RelayRegistry:
         """See `RelayStore.relays`."""

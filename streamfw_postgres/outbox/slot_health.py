@@ -34,7 +34,10 @@ class OutboxSlotHealth(Component):
     name = "outbox_slots"
 
     def __init__(self, store: str, slots: EmitSlots, names: Sequence[str], former: Sequence[str]) -> None:
-        self._store, self._slots, self._names, self._former = store, slots, names, former
+        self._store = store
+        self._slots = slots
+        self._names = names
+        self._former = former
         self._primary: DedicatedConnection
         self._standby: DedicatedConnection | None = None
         self._seen: set[str] = set()

@@ -48,7 +48,8 @@ class PostgresTrackedMessages(TrackedMessages):
     are combined."""
 
     def __init__(self, role: DedicatedConnection, schema: str, ready: Callable[[], Awaitable[None]]) -> None:
-        self._role, self._ready = role, ready
+        self._role = role
+        self._ready = ready
         names = ("ADD", "END", "DUE", "OVERDUE", "WAITING")
         self._sql = {name: placed(getattr(TrackedStatements, name), schema) for name in names}
         self._add = Combined[Row, None](self._added)
@@ -116,7 +117,8 @@ class PostgresTrackedStore(TrackedStore):
     """See `TrackedStore`."""
 
     def __init__(self, access: Access) -> None:
-        self._access, self._schema = access, access.settings.schema
+        self._access = access
+        self._schema = access.settings.schema
         self._tracked: PostgresTrackedMessages | None = None
 
     def tracked(self) -> TrackedMessages:

@@ -43,7 +43,8 @@ class ClaimSql:
     """`columns`: name and base type of each column that makes up the body, from the table or from its query."""
 
     def __init__(self, sql: TableSql, columns: Mapping[str, str], retries_hold_key: bool = True) -> None:
-        self._sql, table = sql, sql.table
+        self._sql = sql
+        table = sql.table
         self._not_spared = sql.is_not_among(_parameters(7))
         self._no_retry: str | None = None
         if not retries_hold_key and table.due and table.attempts:
@@ -54,7 +55,8 @@ class ClaimSql:
 
     def use(self, columns: Mapping[str, str]) -> None:
         """Set the columns of the body. `built` is for callers' statements with them, by kind of claim."""
-        sql, self.columns = self._sql, columns
+        sql = self._sql
+        self.columns = columns
         self.built: dict[bool | None, tuple[str, ...]] = {}
         given = f"{sql.name}, {sql.given(_parameters(1))}"
         body = f"from {given}, {self.body()} where {sql.is_given()}"
@@ -72,7 +74,8 @@ class ClaimSql:
 
     def body(self) -> str:
         """Return a relation with the body of the current row, and the number of rows that the query has for it."""
-        sql, table = self._sql, self._sql.table
+        sql = self._sql
+        table = self._sql.table
         source = "streamfw_q" if table.query else sql.alias
         if table.payload is not None:
             column = f"{source}.{quoted(table.payload)}"
@@ -94,7 +97,8 @@ class ClaimSql:
     def read(self, inline: str, lock: str = "null", attempt: str = "+ 1", expired: str = "false") -> str:
         """Return the columns of a claimed row: id, attempt, key, headers, body, message id, timestamp, rows of the
         query, end of the lease, whether the last lease has expired, the advisory lock, and the due time."""
-        sql, roles = self._sql, self._sql.table.roles
+        sql = self._sql
+        roles = self._sql.table.roles
 
         def column(role: str, form: str) -> str:
             return form.format(sql[role]) if role in roles else "null"
@@ -173,7 +177,8 @@ class ClaimSql:
         return all_of(*(f"{a} = {b}" for a, b in zip(self._sql.ids, self._sql.id_names, strict=True)))
 
     def _leasing(self, picked: str, by_key: bool) -> str:
-        sql, attempts = self._sql, self._sql.table.attempts
+        sql = self._sql
+        attempts = self._sql.table.attempts
         counted = attempts and f", {quoted(attempts)} = " + sql.attempts(f"coalesce({sql['attempts']}, 0) + 1")
         in_time = one_in_time(f"${7 + len(sql.ids)}")
         return f"""{picked},
@@ -191,7 +196,8 @@ order by {self._order(by_key)}"""
 
     def _keys(self, lock: str) -> str:
         """Return the keys that can be claimed, in their order."""
-        sql, ids = self._sql, ", ".join(self._sql.ids)
+        sql = self._sql
+        ids = ", ".join(self._sql.ids)
 
         # One step passes all keys without a due row. The planner cannot take an index on the time for a ``case``.
         due = sql.table.due and f"case when {sql.is_later('due')} then false else true end"
@@ -217,7 +223,8 @@ order by {self._order(by_key)}"""
 
     def _runs(self, keys: str, lock: str) -> str:
         """Return the relation ``streamfw_p``: the first rows of these keys."""
-        sql, names = self._sql, ", ".join(self._sql.id_names)
+        sql = self._sql
+        names = ", ".join(self._sql.id_names)
         run = self._of_key(
             f"{', '.join(sql.ids)}, row_number() over (order by {sql.order()})",
             "$1 / greatest(1, (select count(*) from streamfw_f))",

@@ -163,7 +163,8 @@ def _text(value: str) -> str:
 def ddl_of(readers: Sequence[Reader], fields: Mapping[str, Wanted], schema: str) -> str:
     """Return the SQL for the `readers` of one table. `fields`: those of the rows that its handlers take. `schema`: that
     of the broker."""
-    table, columns = readers[0].table, _columns(readers, fields)
+    table = readers[0].table
+    columns = _columns(readers, fields)
     name = ".".join(map(quoted, _parts(table.table)))
     lines = [f"{quoted(column)} {kind}" for column, kind in columns.items()]
     lines.append(f"primary key ({', '.join(map(quoted, table.ids))})")

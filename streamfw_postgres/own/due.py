@@ -17,7 +17,9 @@ class DueOwnRows:
     """See `DueRows`."""
 
     def __init__(self, role: DedicatedConnection, own: OwnRows, ordered: bool) -> None:
-        self._role, self._own, self._sql = role, own, own.sql
+        self._role = role
+        self._own = own
+        self._sql = own.sql
         self._kinds: list[bool | None] = [None]
         if ordered:
             self._kinds = [True, False] if own.sql.column("key").nullable else [True]

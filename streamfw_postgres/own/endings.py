@@ -74,7 +74,9 @@ class EndSql:
     """`letters`: the schema and the queue to which dead rows are copied, or None."""
 
     def __init__(self, sql: TableSql, letters: tuple[str, str] | None) -> None:
-        self._sql, self._letters, table = sql, letters, sql.table
+        self._sql = sql
+        self._letters = letters
+        table = sql.table
         self._hooks = {DONE: table.on_done, RETRY: table.on_retry, DEFER: table.on_retry, DEAD: table.on_dead}
         self._deletes = table.deletes
         self.copies = letters is not None
@@ -98,7 +100,8 @@ class EndSql:
 
         It returns the locked rows, because a trigger may skip an update that leaves a coarse time as it is.
         """
-        sql, column = self._sql, quoted(self._sql.table.roles["leased_until"])
+        sql = self._sql
+        column = quoted(self._sql.table.roles["leased_until"])
         names = ", ".join([*sql.id_names, "streamfw_fence", "streamfw_until"])
         value = (
             sql.lease("streamfw_fence", f"{seconds:f}")
@@ -133,7 +136,8 @@ select streamfw_id from streamfw_p"""
 
     def _released(self, suspect: str = "false") -> list[str]:
         """Return the assignments that end a lease. That of a suspect stays expired; see `recoveries`."""
-        sql, roles = self._sql, self._sql.table.roles
+        sql = self._sql
+        roles = self._sql.table.roles
         values = self._attempts()
         if "leased_until" in roles:
             expired = sql.stored("leased_until", f"{NOW} - '1 s'::interval")
@@ -150,7 +154,8 @@ select streamfw_id from streamfw_p"""
         return f"select {returning} from {sql.name}, {given} where {where} for no key update of {sql.alias}"
 
     def _finishing(self, given: str, where: str) -> str:
-        sql, done = self._sql, self._sql.table.done
+        sql = self._sql
+        done = self._sql.table.done
         if self._deletes:
             return f"delete from {sql.name} using {given} where {where}"
         values = [*self._released(), *([f"{quoted(done)} = {sql.ended('done')}"] if done else [])]
@@ -160,7 +165,8 @@ select streamfw_id from streamfw_p"""
 
     def _changes(self, finished: str) -> dict[str, _Change]:
         """Return what endings write, by role. `finished`: the condition for rows that count as done."""
-        sql, roles = self._sql, self._sql.table.roles
+        sql = self._sql
+        roles = self._sql.table.roles
         ends = {"done": finished, "dead": _IS_DEAD}
         changes = {role: _Change(when, sql.ended(role)) for role, when in ends.items() if role in roles}
         if states := {ends[state]: value for state, value in sql.table.statuses.items() if state in ends}:
@@ -173,14 +179,16 @@ select streamfw_id from streamfw_p"""
         return changes
 
     def _writing(self) -> str:
-        sql, roles = self._sql, self._sql.table.roles
+        sql = self._sql
+        roles = self._sql.table.roles
         finished = f"streamfw_kind in ({DONE}, {DEAD})" if self.copies else f"streamfw_kind = {DONE}"
         changes = self._changes(finished)
         values = self._released("streamfw_suspect") + [
             f"{quoted(roles[role])} = case when {when} then {value} else {sql[role]} end"
             for role, (when, value) in changes.items()
         ]
-        where, returning = sql.is_ours(), f"{sql.id} as streamfw_id, streamfw_n"
+        where = sql.is_ours()
+        returning = f"{sql.id} as streamfw_id, streamfw_n"
         parts = [f"streamfw_u as materialized (select * from {self._given(**_OUTCOME)})"]
         if self._letters is not None:
             where += f" and (not {_IS_DEAD} or {_queue_exists(*self._letters)})"
@@ -194,7 +202,8 @@ select streamfw_id from streamfw_p"""
             ours += " union select * from streamfw_same"
         if self._deletes:
             gone = f"delete from {sql.name} using streamfw_u where {where} and {finished} returning {returning}"
-            parts, ours = [*parts, f"streamfw_gone as ({gone})"], f"{ours} union all select * from streamfw_gone"
+            parts = [*parts, f"streamfw_gone as ({gone})"]
+            ours = f"{ours} union all select * from streamfw_gone"
         parts += [f"streamfw_ours as ({ours})"]
         if self._letters is not None:
             parts += [f"streamfw_letters as ({_inserting_letters(*self._letters)})"]

@@ -33,7 +33,9 @@ from .wakes import CAN_WAKE
 __all__ = ["Insert", "NewRow", "TableInserts"]
 
 log = logging.getLogger("streamfw.postgres")
-_MOST, _MOST_BYTES = 1000, 8 * 1024 * 1024  # of one statement
+# Of one statement.
+_MOST = 1000
+_MOST_BYTES = 8 * 1024 * 1024
 _FRESH: Final = 60.0  # seconds for which a table's shape is trusted
 _DELAY: Final = ""  # the field for the delay, because no column has this name
 _OFFSET: Final = re.compile(r"T[\d:.]+[+-]\d\d:\d\d$")
@@ -60,7 +62,10 @@ class Insert:
     the commit wake the subscribers."""
 
     def __init__(self, table: QueueTable, shape: Shape, wakes: str | None) -> None:
-        self._table, self._columns, self._wakes, self.read = table, shape.columns, wakes, time.monotonic()
+        self._table = table
+        self._columns = shape.columns
+        self._wakes = wakes
+        self.read = time.monotonic()
         self._name = quoted(shape.name)  # each transaction may have another search_path
         if table.table not in (shape.name, self._name):
             self._name = f"{quoted(shape.schema)}.{self._name}"
@@ -74,7 +79,8 @@ class Insert:
 
     def row(self, place: int, message: Outgoing) -> NewRow:
         """Return the row for a message. Raises `Rejected`."""
-        table, values = self._table, {}
+        table = self._table
+        values = {}
         for name, value in values_of(table, message, self._columns).items():
             column = self._columns[name]
             try:
@@ -116,24 +122,29 @@ class Insert:
     def runs(self, rows: Sequence[NewRow]) -> Iterator[list[NewRow]]:
         """Divide rows into those of one statement, in their order."""
         run: list[NewRow] = []
-        size, named = 0, frozenset[str]()
+        size = 0
+        named = frozenset[str]()
         for row in rows:
             own = row.columns.union([self._table.due or ""] if _DELAY in row.columns else ()) & self._defaulted
             if run and (own != named or len(run) >= _MOST or size + len(row.json) > _MOST_BYTES):
                 yield run
-                run, size = [], 0
+                run = []
+                size = 0
             run.append(row)
-            size, named = size + len(row.json), own
+            size = size + len(row.json)
+            named = own
         if run:
             yield run
 
     def statement(self, run: Sequence[NewRow], names: Sequence[str] = ()) -> tuple[str, list[object]]:
         """Return the statement for one of the `runs`, and its values. The commit wakes the subscribers of `names`."""
         given = frozenset[str]().union(*(row.columns for row in run))
-        declared, values = ["c0 float8"], dict(self._usual)
+        declared = ["c0 float8"]
+        values = dict(self._usual)
         for name, column in self._columns.items():
             if name in given:
-                field, is_json = self._fields[name], column.base in ("json", "jsonb")
+                field = self._fields[name]
+                is_json = column.base in ("json", "jsonb")
                 declared.append(f"{field} {'text' if is_json else column.type}")
                 value = f"{field}::{column.base}" if is_json else field
                 values[name] = f"coalesce({value}, {values[name]})" if name in values else value
@@ -156,7 +167,9 @@ class TableInserts:
     """Remembers the shapes of tables. `wakes`: the schema, if commits must wake the subscribers by themselves."""
 
     def __init__(self, max_body: int, wakes: str | None = None) -> None:
-        self._max_body, self._wakes, self._warned = max_body, wakes, False
+        self._max_body = max_body
+        self._wakes = wakes
+        self._warned = False
         self._known: dict[QueueTable, Insert] = {}
 
     def forget(self, table: QueueTable) -> None:

@@ -53,7 +53,9 @@ class SessionLock(_Lock):
 
     def __init__(self, rows: OwnRows, pool: SessionPool, idle: float, broke: Callable[[], None]) -> None:
         super().__init__(rows)
-        self._pool, self._idle, self._broke = pool, idle, broke
+        self._pool = pool
+        self._idle = idle
+        self._broke = broke
         self._session: Session | None = None
 
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
@@ -76,7 +78,8 @@ class SessionLock(_Lock):
         await self._role.run(lambda connection: connection.execute("commit"))
 
     async def drop(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             session.remove_termination_listener(self._ended)
             await self._role.close()

@@ -30,7 +30,10 @@ class Obstacles:
     """Tries the next rows in halves, and rolls each try back."""
 
     def __init__(self, role: DedicatedConnection, sql: TableSql, claims: ClaimSql, ends: EndSql) -> None:
-        self._role, self._sql, self._claims, self._ends = role, sql, claims, ends
+        self._role = role
+        self._sql = sql
+        self._claims = claims
+        self._ends = ends
 
     async def before(self, by_key: bool | None, want: int, values: Sequence[object]) -> list[Obstacle]:
         """Return those of a claim with these further parameters. Raises `BrokerError`."""

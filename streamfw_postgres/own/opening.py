@@ -58,7 +58,9 @@ class OwnTables:
     service. `decoders`: by name and group. `oids`: of the subscribers' tables, by the name that they were given."""
 
     def __init__(self, host: Host, database: Database, decoders: Mapping[tuple[str, str], object]) -> None:
-        self._host, self._database, self._decoders = host, database, decoders
+        self._host = host
+        self._database = database
+        self._decoders = decoders
         self.oids: dict[str, int] = {}
         timeout = host.settings.command_timeout
         self.sessions = SessionPool("own tables", database.connect, SESSIONS, timeout, for_users=True)
@@ -73,10 +75,12 @@ class OwnTables:
         """Return the statements for a subscription. Raises `BrokerRefused` with all that is wrong with the table."""
         from .unseen import LeasedOwnRows
 
-        shape, host = await self.shape(table), self._host
+        shape = await self.shape(table)
+        host = self._host
         check_subscriber(table, shape, subscription)
         self.oids[table.table] = shape.oid
-        sql, name = TableSql(table, shape), f"table {table.table!r}"
+        sql = TableSql(table, shape)
+        name = f"table {table.table!r}"
         reading = SharedConnection(f"claiming from {name}", self.sessions)
         roles = (
             SharedConnection(f"settling in {name}", self.sessions, patience=LOCK_TIMEOUT),
@@ -93,7 +97,8 @@ class OwnTables:
             check_lost_columns(table, own.claims.columns.keys() - found.keys(), decoder, log)
             return found
 
-        lease, schema = term_of(table.lease or host.settings.lease), host.settings.schema
+        lease = term_of(table.lease or host.settings.lease)
+        schema = host.settings.schema
         roles[-1].serve(lease)
         own = LeasedOwnRows(
             sql,
@@ -116,9 +121,12 @@ class OwnTables:
 
         from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
 
-        own, host, settings = await self.rows(subscription, table), self._host, self._host.settings
+        own = await self.rows(subscription, table)
+        host = self._host
+        settings = self._host.settings
         lease = float(table.lease or settings.lease)
-        term, idle = term_of(lease), max(lease, IDLE)
+        term = term_of(lease)
+        idle = max(lease, IDLE)
         if table.form == "lease":
             return OwnLeaseSource(host, subscription, own, term)
         if table.form == "rowlock":
@@ -154,7 +162,8 @@ async def _tried(
 
 async def _try_statements(role: SharedConnection, own: OwnRows, subscription: Subscription) -> None:
     """Let the server plan the service's SQL, which also checks its rights. Warn if claims have no index."""
-    sql, table = own.sql, own.sql.table
+    sql = own.sql
+    table = own.sql.table
 
     async def plan(what: str, statement: str) -> str:
         lines = await _tried(role, table, what, lambda connection: connection.fetch(f"explain {statement}"))

@@ -31,7 +31,9 @@ class TablePublisher:
     def __init__(
         self, inserts: TableInserts, sessions: SessionPool, published: Callable[[dict[str, bool]], None]
     ) -> None:
-        self._inserts, self._sessions, self._published = inserts, sessions, published
+        self._inserts = inserts
+        self._sessions = sessions
+        self._published = published
         self._tables: dict[QueueTable, Combined[Outgoing, PublishError | None]] = {}
 
     def publish(self, table: QueueTable, messages: Sequence[Outgoing]) -> Awaitable[Answers]:
@@ -60,7 +62,8 @@ class TablePublisher:
                 failed |= await self._inserted(role, insert, run)
         for place, why in failed.items():
             self._inserts.forget(table)
-            cause, message = why.__cause__, messages[place]
+            cause = why.__cause__
+            message = messages[place]
             answers[place] = answer = (
                 rejected(table, message, str(cause).partition("\n")[0]) if _of_a_row(why) else failure(message, why)
             )
@@ -91,7 +94,8 @@ def _of_a_row(error: BrokerError) -> bool:
     if not isinstance(error, BrokerRefused) or not isinstance(cause, asyncpg.PostgresError):
         return is_data_error(cause)
     by_policy = getattr(cause, "server_source_function", None) == "ExecWithCheckOptions"
-    state, by_trigger = cause.sqlstate or "", bool(getattr(cause, "context", None))
+    state = cause.sqlstate or ""
+    by_trigger = bool(getattr(cause, "context", None))
     if by_trigger and not state.startswith(("42", "28", "3D", "3F")):
         return True
     return by_policy or state.startswith(("21", "22", "23", "27", "44", "54"))

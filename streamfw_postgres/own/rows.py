@@ -77,9 +77,13 @@ class OwnRows(FencedRows):
         lease: float,
         poll: float,
     ) -> None:
-        table, dead_letter = sql.table, subscription.dead_letter
+        table = sql.table
+        dead_letter = subscription.dead_letter
         super().__init__(by_time=table.token is None)
-        self.sql, self._subscription, self._lease, self._poll = sql, subscription, lease, poll
+        self.sql = sql
+        self._subscription = subscription
+        self._lease = lease
+        self._poll = poll
         self.role, self._reading, self._renewing = roles
         self.claims = ClaimSql(sql, columns, subscription.retries_hold_key)
         self._clock_ahead = -math.inf  # the server's clock minus the monotonic one, or a little less
@@ -131,7 +135,8 @@ class OwnRows(FencedRows):
 
     async def records(self, take: Take, want: int, inline: int, claim: Claim, spared: Spared) -> list[asyncpg.Record]:
         """Claim by `take`. An ordered claim continues behind the last key, so that each key has its turn."""
-        keys, ids = [key for key in spared.values() if key is not None], self.sql.arrays(spared)
+        keys = [key for key in spared.values() if key is not None]
+        ids = self.sql.arrays(spared)
 
         async def some(by_key: bool | None, most: int, after: str | None = None) -> list[asyncpg.Record]:
             values = inline, claim.token, self._lease, after, keys, *ids
@@ -165,8 +170,11 @@ class OwnRows(FencedRows):
 
     def delivered(self, records: Sequence[asyncpg.Record], claim: Claim) -> list[TableRow]:
         """Return the deliveries for the columns of `ClaimSql.read`."""
-        name, attempts = self._subscription.name, self._subscription.attempts
-        table, ordered, moves = self.sql.shape.name, self._ordered, self.moves.count
+        name = self._subscription.name
+        attempts = self._subscription.attempts
+        table = self.sql.shape.name
+        ordered = self._ordered
+        moves = self.moves.count
         return [
             OwnRow(
                 name=name, body=body, key=key, attempt=attempt, raw_headers=raw, claim=claim, lock=lock,
@@ -218,7 +226,8 @@ class OwnRows(FencedRows):
             return [*self.sql.arrays([row.id for row in rows]), held, *more]
         places = [(place, fence) for place, row in enumerate(rows) for fence in row.fences or (None,)]
         if len(places) > len(rows):
-            rows, more = [rows[at] for at, _ in places], tuple([[one[at] for at, _ in places] for one in more])
+            rows = [rows[at] for at, _ in places]
+            more = tuple([[one[at] for at, _ in places] for one in more])
         return [*self.sql.arrays([row.id for row in rows]), [fence for _, fence in places], *more]
 
     async def _ids(self, role: DedicatedConnection, sql: str, rows: Sequence[TableRow]) -> Collection[RowId]:
@@ -232,7 +241,8 @@ class OwnRows(FencedRows):
 
     async def lease(self, rows: Sequence[TableRow]) -> None:
         """Lease rows that this connection has locked."""
-        claim, sent = rows[0].claim, time.monotonic()
+        claim = rows[0].claim
+        sent = time.monotonic()
         values = *self.sql.arrays([row.id for row in rows]), [row.attempt for row in rows], claim.token
         untils = self._by_id(await self.role.fetch(self.ends.lease(self._lease), *values))
         self.fence(rows, claim, [untils.get(row.id, 0) for row in rows], sent)

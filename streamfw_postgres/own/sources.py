@@ -36,7 +36,9 @@ class OwnLeaseSource(RowSource):
         super().__init__(
             host, subscription, own.sql.table, rows or own, lease, host.settings.poll, host.settings.max_body
         )
-        self._host, self._own, self.moves = host, own, own.moves
+        self._host = host
+        self._own = own
+        self.moves = own.moves
         self._due = DueOwnRows(host.looking, own, self._ordered)
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
@@ -57,7 +59,9 @@ class _AdvisoryRows(LockedTable[TableRow]):
     """See `Rows`. `full` is called if there is no room for more locks."""
 
     def __init__(self, own: OwnRows, locks: AdvisoryLocks, full: Callable[[], None]) -> None:
-        self._shared, self._own, self._full = own, own.on(locks.role), full
+        self._shared = own
+        self._own = own.on(locks.role)
+        self._full = full
         super().__init__(self._own, locks, acks_lost=True)
 
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
@@ -141,7 +145,9 @@ class OwnLockSource(LockedSource):
             return SessionLock(own, pool, idle, broke)
 
         super().__init__(host, subscription, own.sql.table, own, lease, settings.poll, settings.max_body, begin, most)
-        self.host, self.ends, self.moves = host, own.ends, own.moves
+        self.host = host
+        self.ends = own.ends
+        self.moves = own.moves
         self._due = DueOwnRows(host.looking, own, self._ordered)
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
@@ -160,7 +166,9 @@ class _InLock(LockedTransaction):
         assert lock is not None
         locking = cast(HandlerLock, lock.locking)
         super().__init__(source, source.host.transaction_publisher(), rows, locking.locked, locking.holder)
-        self._own, self._lock, self._rows = source, lock, rows
+        self._own = source
+        self._lock = lock
+        self._rows = rows
 
     async def __aenter__(self) -> LockedTransaction:
         await super().__aenter__()

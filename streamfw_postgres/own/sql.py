@@ -48,7 +48,8 @@ class TableSql:
     """
 
     def __init__(self, table: QueueTable, shape: Shape) -> None:
-        self.table, self.shape = table, shape
+        self.table = table
+        self.shape = shape
         self.alias = quoted(shape.name)
         self.name = f"{quoted(shape.schema)}.{self.alias}"
         self._ids = [shape.columns[name] for name in table.ids]
@@ -152,7 +153,8 @@ class TableSql:
         values = fresh_values(self.table, self.shape)
         fresh = {quoted(self.table.roles[role]): self.value(role, value) for role, value in values.items()}
         if self.table.headers and not (column := self.column("headers")).generated:
-            name, texts = quoted(column.name), ", ".join(map(literal, CLEARED))
+            name = quoted(column.name)
+            texts = ", ".join(map(literal, CLEARED))
             old = self["headers"] if copied is None else copied.get(name)
             if old and column.base == "bytea":
                 fresh[name] = f"decode(replace(encode({old}, 'escape'), {texts}), 'escape')"

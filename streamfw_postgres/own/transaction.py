@@ -32,7 +32,9 @@ class RowTransaction(PooledTransaction):
 
     def __init__(self, host: Host, source: RowSource, ends: EndSql, rows: Sequence[TableRow]) -> None:
         super().__init__(host.pool, host.transaction_publisher(), host)
-        self._source, self._ends, self._rows = source, ends, rows
+        self._source = source
+        self._ends = ends
+        self._rows = rows
         self._ids: list[RowId] = []
 
     def _hold(self) -> str:

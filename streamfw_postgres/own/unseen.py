@@ -38,10 +38,12 @@ class LeasedOwnRows(OwnRows):
 
     async def unseen(self, claim: Claim) -> list[TableRow]:
         """See `FindsUnseen.unseen`. No index has the leases, so this reads all pending rows."""
-        sql, table = self.sql, self.sql.table
+        sql = self.sql
+        table = self.sql.table
         if not (table.token or sql.marks_leases or await self._owners_have_renewed(claim)):
             return []
-        end, until = f"{NOW} + $2::float8 * interval '1 s'", sql.time("leased_until")
+        end = f"{NOW} + $2::float8 * interval '1 s'"
+        until = sql.time("leased_until")
         if table.token:
             of_claim = sql.has_token("$1")
         elif sql.marks_leases:

@@ -43,7 +43,9 @@ class PostgresPauseStore(PauseStore):
     """See `PauseStore`. Only `add_pause` needs the migration."""
 
     def __init__(self, access: Access, routes: TableRoutes) -> None:
-        self._access, self._routes, self._schema = access, routes, access.settings.schema
+        self._access = access
+        self._routes = routes
+        self._schema = access.settings.schema
         self._role = access.shared("pauses")
         self._is_readable = False
 

@@ -54,8 +54,12 @@ class CallerTransaction(CallerUnit):
         emit_slots: EmitSlots,
     ) -> None:
         self._emit_slots = emit_slots
-        self.connection, self._sql, self._routes, self._inserts = connection, statements, routes, inserts
-        self._candidates, self._settings = connections_of(connection), settings
+        self.connection = connection
+        self._sql = statements
+        self._routes = routes
+        self._inserts = inserts
+        self._candidates = connections_of(connection)
+        self._settings = settings
         self._chosen: Candidate | None = None
 
     async def _fetch(self, sql: str, values: Sequence[object]) -> object:
@@ -91,7 +95,8 @@ class CallerTransaction(CallerUnit):
         return await self._publish(messages)
 
     async def _publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        settings, sql = self._settings, self._sql
+        settings = self._settings
+        sql = self._sql
         try:
             if values := single_values(messages, settings.max_body):
                 if self._chosen is None:

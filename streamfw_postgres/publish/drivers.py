@@ -69,7 +69,8 @@ def _of_asyncpg(connection: Any) -> Candidate:
         return connection.fetchval(sql, *values)
 
     try:  # asyncpg has no public way to these
-        server, database = connection._addr, connection._params.database
+        server = connection._addr
+        database = connection._params.database
         host, port = server.rsplit("/.s.PGSQL.", 1) if isinstance(server, str) else server
         return Candidate(fetch, (host, int(port), database), connection.execute)
     except (AttributeError, ValueError):
@@ -100,7 +101,8 @@ def _of_psycopg(connection: Any) -> Candidate:
 
 
 def _of_sqlalchemy(caller: Caller) -> Candidate:
-    driver, url = caller.bind.dialect.driver, caller.bind.engine.url
+    driver = caller.bind.dialect.driver
+    url = caller.bind.engine.url
 
     async def fetch(sql: str, values: Sequence[object]) -> object:
         return (await caller.run(partial(result_on, sql, values))).scalar()

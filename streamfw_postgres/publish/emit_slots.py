@@ -77,7 +77,8 @@ class EmitSlots:
 
     def fault(self, slot: str) -> str:
         """Return why messages cannot be written for a slot."""
-        state, create = self.states.get(slot, MISSING), "run `streamfw postgres wal --app MODULE:APP` of the relay"
+        state = self.states.get(slot, MISSING)
+        create = "run `streamfw postgres wal --app MODULE:APP` of the relay"
         where = "in this database" if self.settings.log_host is None else f"on log_host {self.settings.log_host}"
         if self.settings.log_host is not None and slot not in self._answered:
             return (

@@ -87,11 +87,13 @@ class TransactionPublisher:
         try:
             async with self._lock:
                 if job in self._waiting:
-                    jobs, self._waiting = self._waiting, []
+                    jobs = self._waiting
+                    self._waiting = []
                     every = [message for one in jobs for message in one.messages]
                     answers = too_late(every) if self._over else await self._publish(connection, every)
                     for one in jobs:
-                        one.answers, answers = answers[: len(one.messages)], answers[len(one.messages) :]
+                        one.answers = answers[: len(one.messages)]
+                        answers = answers[len(one.messages) :]
         finally:
             if job in self._waiting:  # its caller has given up
                 self._waiting.remove(job)
@@ -121,7 +123,8 @@ class TransactionPublisher:
     async def _publish(self, connection: Pooled, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         # Queues are registered on another connection, so that a registration holds no lock until the commit. A
         # pooler may have no other one left.
-        host, fetch = self._host, partial(self._fetch, connection)
+        host = self._host
+        fetch = partial(self._fetch, connection)
         sql = statements_of(host.settings.schema)
 
         def register(name: str) -> Awaitable[object]:

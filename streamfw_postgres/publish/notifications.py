@@ -33,10 +33,12 @@ from streamfw_postgres.sessions.election import LeaderElection
 
 __all__ = ["Listener", "Notifier", "Wakeable", "Wakes", "address_of", "channel_of", "notify_at_commit", "shared_wakes"]
 
-FIRST_PAUSE, PAUSE = 0.001, 0.05
+FIRST_PAUSE = 0.001
+PAUSE = 0.05
 _RUSH = 600  # publishes per second
 _MOST_KEYS = 8
-CHECK_EVERY, CHECK_WITHIN = 5.0, 5.0
+CHECK_EVERY = 5.0
+CHECK_WITHIN = 5.0
 JUMP = 10.0  # seconds; smaller changes of the server's clock have no noticeable effect
 _HEAD_START = 0.002  # seconds
 _LONGEST_NAME = 7000
@@ -142,7 +144,9 @@ class Notifier:
     pauses."""
 
     def __init__(self, role: DedicatedConnection, schema: str, owner: Supervisor) -> None:
-        self._role, self._channel, self._to_owners = role, channel_of(schema), placed(_NOTIFY_OWNERS, schema)
+        self._role = role
+        self._channel = channel_of(schema)
+        self._to_owners = placed(_NOTIFY_OWNERS, schema)
         self._waiting: dict[str, set[str | None]] = {}  # payloads, with the keys whose owners they are for
         self._noted = 0
         self._tasks = owner.child()
@@ -172,7 +176,8 @@ class Notifier:
 
     async def flush(self, timeout: float | None = None) -> None:
         """Send the waiting notifications. Never raises if the server is away."""
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         rows = [(payload, key) for payload, keys in waiting.items() for key in ([None] if None in keys else keys)]
         try:
             if any(key is not None for _, key in rows):
@@ -200,7 +205,8 @@ class ServerClock:
 
     def turned_back(self, theirs: float, ours: float) -> float:
         """Return by how many seconds the clock was set back since the last call, or 0 if it was less than `JUMP`."""
-        ahead, before = theirs - ours, self._ahead
+        ahead = theirs - ours
+        before = self._ahead
         self._ahead = ahead
         return before - ahead if before is not None and before - ahead > JUMP else 0.0
 
@@ -225,10 +231,14 @@ class Listener:
         burst_began: Callable[[], None],
         owner: Supervisor,
     ) -> None:
-        self._poll, self._burst_began = poll, burst_began
-        self._clock, self._turned_back = ServerClock(), turned_back
+        self._poll = poll
+        self._burst_began = burst_began
+        self._clock = ServerClock()
+        self._turned_back = turned_back
         self._role = role
-        self._channels, self._wakes, self._candidate = channels, wakes, candidate
+        self._channels = channels
+        self._wakes = wakes
+        self._candidate = candidate
         self._election = self._new_election()
         self._is_own = is_own
         self._tasks = owner.child()

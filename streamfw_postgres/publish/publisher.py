@@ -44,7 +44,8 @@ from .statements import PublishStatements
 __all__ = ["PostgresPublisher", "failure"]
 
 # Limits of one statement. Its values are in memory three times: here, in the packet, and in the server.
-_MOST, _MOST_BYTES = 1000, 8 * 1024 * 1024
+_MOST = 1000
+_MOST_BYTES = 8 * 1024 * 1024
 _MANY_CALLERS = 32
 
 
@@ -74,7 +75,8 @@ class PostgresPublisher:
         published: Callable[[dict[str, bool], dict[str, str | None]], None],
         tasks: Supervisor,
     ) -> None:
-        self._role, self._registering = role, registering
+        self._role = role
+        self._registering = registering
         self._registrations: dict[str, asyncio.Task[object]] = {}
         self._tasks = tasks
         self._sql = statements
@@ -182,7 +184,9 @@ class PostgresPublisher:
             most = min(most, sum([len(job.items) for job in self._jobs]) // 2)
         try:
             while self._jobs:
-                group, most, began = self._next_group(most), _MOST, time.monotonic()
+                group = self._next_group(most)
+                most = _MOST
+                began = time.monotonic()
                 if not group:
                     return
                 items = group[0].items if len(group) == 1 else [item for job in group for item in job.items]
@@ -223,7 +227,10 @@ class PostgresPublisher:
         return group
 
     def _tell(self) -> None:
-        fresh, keys, self._fresh, self._keys = self._fresh, self._keys, {}, {}
+        fresh = self._fresh
+        keys = self._keys
+        self._fresh = {}
+        self._keys = {}
         self._published(fresh, keys)
 
     def _note(self, queues: dict[str, bool]) -> None:
@@ -298,7 +305,9 @@ class PostgresPublisher:
             self._keys[first] = None if first in self._fresh else key
             self._fresh.setdefault(first, False)
             return ()
-        names, values, delays = queues_of(items), columns(items), [m.delay for m, _ in items]
+        names = queues_of(items)
+        values = columns(items)
+        delays = [m.delay for m, _ in items]
         sql = self._sql.publish_unkept if unkept else self._sql.publish
         unknown: list[str] = await self._role.value(sql, [m.name for m, _ in items], *values, delays, list(names))
         for name in unknown:
@@ -318,7 +327,8 @@ def _jobs(items: list[Item]) -> Iterator[_Job]:
         length = len(message.body)
         if index - start >= _MOST or (index > start and size + length > _MOST_BYTES):
             yield _Job(items[start:index], size, asyncio.Future())
-            start, size = index, 0
+            start = index
+            size = 0
         size += length
     yield _Job(items[start:] if start else items, size, asyncio.Future())
 

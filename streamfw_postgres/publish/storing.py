@@ -33,8 +33,10 @@ class TransactionStore:
     def __init__(
         self, statements: PublishStatements, max_body: int, fetch: Fetch, register: Callable[[str], Awaitable[object]]
     ) -> None:
-        self._sql, self._max_body = statements, max_body
-        self._fetch, self._register = fetch, register
+        self._sql = statements
+        self._max_body = max_body
+        self._fetch = fetch
+        self._register = register
 
     async def store(self, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         """Store messages with one statement. Return one answer per message. Messages that the table cannot store are
@@ -87,7 +89,8 @@ class TransactionStore:
     async def _insert(self, items: list[Item], kept: bool) -> Sequence[str]:
         """Insert the messages. Return the unknown queues, whose messages were not stored."""
         sql = self._sql.publish_in_transaction if kept else self._sql.publish_unkept
-        names, delays = [m.name for m, _ in items], [m.delay for m, _ in items]
+        names = [m.name for m, _ in items]
+        delays = [m.delay for m, _ in items]
         unknown: Sequence[str] = await self._fetch(sql, (names, *columns(items), delays, list(dict.fromkeys(names))))
         return unknown or ()
 
@@ -119,5 +122,6 @@ async def store_unique(
     placed = await fetch(sql, (*values, *content, message.priority, message.delay, alone, message.kept))
     if placed is None:
         return Unroutable("nobody has subscribed to it", name=message.name, message_id=message.message_id)
-    unique.placed, unique.replaced = Placed(*placed[:2]), tuple(placed[2:])
+    unique.placed = Placed(*placed[:2])
+    unique.replaced = tuple(placed[2:])
     return None

@@ -36,7 +36,8 @@ class PostgresRates:
     """See `Rates`."""
 
     def __init__(self, role: DedicatedConnection, schema: str) -> None:
-        self._role, self._sql = role, placed(RESERVE_SQL, schema)
+        self._role = role
+        self._sql = placed(RESERVE_SQL, schema)
 
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
         """See `Rates.reserve`: one statement."""
@@ -48,7 +49,9 @@ class PostgresPermits:
     """See `StoredPermits`."""
 
     def __init__(self, role: DedicatedConnection, schema: str, name: str, group: str, term: float) -> None:
-        self._role, self._sql, self.term = role, placed(RESERVE_PERMITS_SQL, schema), term
+        self._role = role
+        self._sql = placed(RESERVE_PERMITS_SQL, schema)
+        self.term = term
         self._entry = name, group, new_token()
         role.serve(term)
 
@@ -61,7 +64,8 @@ class PostgresRateStore(RateStore, PermitStore):
     """See `RateStore` and `PermitStore`."""
 
     def __init__(self, access: Access) -> None:
-        self._access, self._schema = access, access.settings.schema
+        self._access = access
+        self._schema = access.settings.schema
 
     async def rates(self) -> Rates:
         """See `RateStore.rates`."""
@@ -74,7 +78,8 @@ class PostgresRateStore(RateStore, PermitStore):
         """See `PermitStore.permits_of`. The write-ahead log has one reader, which has the whole limit."""
         if isinstance(source, LogSource):
             return None
-        role, schema = self._access.shared("reserving permits"), self._schema
+        role = self._access.shared("reserving permits")
+        schema = self._schema
         version, _ = await role.run(lambda connection: current_version(connection, schema, QUEUES))
         if version < RESERVED_VERSION:  # the connection has warned
             return None

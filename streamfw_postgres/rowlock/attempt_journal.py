@@ -126,7 +126,9 @@ class AttemptJournal:
 
     async def fold(self) -> None:
         """Count a delivery for each row in abandoned entries. Raises `BrokerError`."""
-        cut, void, unbegun = list(self.cut), list(self.void), list(self.unbegun)
+        cut = list(self.cut)
+        void = list(self.void)
+        unbegun = list(self.unbegun)
         count, stay = await self._role.row(self._sql.fold, self.consumer, cut, void, unbegun)
         if count:
             log.warning("%d messages were in the claims of connections that were lost: a delivery is counted", count)

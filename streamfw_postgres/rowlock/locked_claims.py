@@ -156,7 +156,8 @@ class OwnClaimConnection(ClaimConnection):
 
         async def claim(connection: asyncpg.Connection) -> list[asyncpg.Record]:
             if connection is not self._session:
-                self._session, self.begun = connection, False
+                self._session = connection
+                self.begun = False
                 connection.add_termination_listener(self._session_ended)
             if not self.begun:
                 await connection.execute(f"begin; {self.role.settings}")
@@ -208,13 +209,15 @@ class OwnClaimConnection(ClaimConnection):
             raise
         except BaseException:
             # After any error, the transaction is useless.
-            self.begun, self._session = False, None
+            self.begun = False
+            self._session = None
             self.role.terminate()
             raise
 
     async def drop(self) -> None:
         """See `ClaimConnection.drop`."""
-        self.begun, self._session = False, None
+        self.begun = False
+        self._session = None
         self.role.terminate()
         self.role.give_back()
 
@@ -291,7 +294,8 @@ class HandlerClaimConnection(ClaimConnection):
 
     def __init__(self, pool: HandlerPool, broke: Callable[[LockedClaim], None], settings: str = "") -> None:
         super().__init__(broke)
-        self.pool, self._settings = pool, settings
+        self.pool = pool
+        self._settings = settings
         self._transaction: Transaction | None = None
         self.entered = False  # whether a handler runs in it
         self._began = 0.0
@@ -312,7 +316,8 @@ class HandlerClaimConnection(ClaimConnection):
     async def begin(self) -> None:
         """Take a connection from the pool, and begin."""
         self.connection = await self.pool.acquire()
-        self._began, self.limits = time.monotonic(), self.connection.limits
+        self._began = time.monotonic()
+        self.limits = self.connection.limits
         try:
             self.connection.add_termination_listener(self._ended)
             with self.deadline():
@@ -349,7 +354,8 @@ class HandlerClaimConnection(ClaimConnection):
         """See `ClaimConnection.drop`. Returns the connection to the pool. May be called more than once."""
         if not hasattr(self, "connection"):  # the pool had no connection
             return
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         connection = self.connection
         if is_ended(connection):
             return

@@ -24,7 +24,11 @@ from .statements import LockStatements
 __all__ = ["RowLocker"]
 
 # Places in the record of a locked row.
-_ID, _ATTEMPT, _RECOVERED, _BODY, _TRANSACTION = 0, 1, 2, 8, 9
+_ID = 0
+_ATTEMPT = 1
+_RECOVERED = 2
+_BODY = 8
+_TRANSACTION = 9
 
 
 class RowLocker:

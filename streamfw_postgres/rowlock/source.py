@@ -180,7 +180,8 @@ class MessageTransaction(LockedTransaction):
         self, source: RowLockSource, delivery: PostgresDelivery, claim: LockedClaim, holder: HandlerClaimConnection
     ) -> None:
         super().__init__(source, source.transaction_publisher(), [delivery], claim, holder)
-        self._locks, self._delivery = source, delivery
+        self._locks = source
+        self._delivery = delivery
 
     def _ending(self) -> list[Statement]:
         removal = self._locks.held.commit.removal(self._claim, [self._delivery.id])

@@ -63,9 +63,12 @@ class LockedTransaction(PostgresUnit):
         claim: LockedClaim,
         holder: HandlerClaimConnection,
     ) -> None:
-        self._source, self._publisher, self._deliveries = source, publisher, deliveries
+        self._source = source
+        self._publisher = publisher
+        self._deliveries = deliveries
         self._claim = claim
-        self._holder, self._pool = holder, holder.pool
+        self._holder = holder
+        self._pool = holder.pool
         self._savepoint = False
 
     @abstractmethod

@@ -26,8 +26,10 @@ class PostgresScheduleStore(ScheduleStore):
     """See `ScheduleStore`. `ensure_queue` registers the queue of a firing, so that the firing is kept."""
 
     def __init__(self, access: Access, waking: Waking, ensure_queue: Callable[[str], Awaitable[None]]) -> None:
-        self._access, self._schema = access, access.settings.schema
-        self._waking, self._ensure_queue = waking, ensure_queue
+        self._access = access
+        self._schema = access.settings.schema
+        self._waking = waking
+        self._ensure_queue = ensure_queue
         self._definitions = Combined[tuple[str, str, float], str | None](self._define)
 
     async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:

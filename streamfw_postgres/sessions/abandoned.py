@@ -37,7 +37,8 @@ class AbandonedSessions:
 
     def __init__(self) -> None:
         self._pids: set[int] = set()
-        self._waiting, self._look_at = 0, 0.0
+        self._waiting = 0
+        self._look_at = 0.0
 
     def before_connecting(self, purpose: str) -> None:
         """While commits wait, let only a few connections look whether they still do. Raises `BrokerUnavailable`."""

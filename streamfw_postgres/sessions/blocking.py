@@ -21,11 +21,14 @@ __all__ = ["blocking_twin"]
 
 async def blocking_twin(session: Session, url: str, timeout: float) -> psycopg.Connection:
     """Connect like `session`, which has found the primary, the current password and any pooler. TLS is as in `url`."""
-    server, login = cast(Any, session)._addr, cast(Any, session)._params  # asyncpg has no public way to these
+    # Asyncpg has no public way to these.
+    server = cast(Any, session)._addr
+    login = cast(Any, session)._params
     host, port = server.rsplit("/.s.PGSQL.", 1) if isinstance(server, str) else server
     password = login.password() if callable(login.password) else login.password
     settings = dict(login.server_settings)
-    name, options = settings.pop("application_name"), [settings.pop("options", "")]
+    name = settings.pop("application_name")
+    options = [settings.pop("options", "")]
     options += ["-c " + re.sub(r"[\\\s]", r"\\\g<0>", f"{key}={value}") for key, value in settings.items()]
     conninfo = psycopg.conninfo.make_conninfo(
         "",

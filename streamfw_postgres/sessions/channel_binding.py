@@ -26,7 +26,9 @@ __all__ = ["connect_bound"]
 
 _private: Final[Any] = asyncpg
 _MECHANISM: Final = b"SCRAM-SHA-256-PLUS"
-_SASL, _CONTINUE, _FINAL = 10, 11, 12
+_SASL = 10
+_CONTINUE = 11
+_FINAL = 12
 _LONGEST: Final = 65_536  # bytes of a message before the login
 
 
@@ -79,7 +81,9 @@ class _Binding(asyncio.Protocol):
     """Stands between the transport and asyncpg's protocol during the login. A failure is set on `ready`."""
 
     def __init__(self, driver: asyncio.Protocol, password: str, ready: asyncio.Future[object]) -> None:
-        self._driver, self._password, self._ready = driver, password, ready
+        self._driver = driver
+        self._password = password
+        self._ready = ready
         self._expected = _SASL
         self._data = b""
 
@@ -99,7 +103,8 @@ class _Binding(asyncio.Protocol):
             self._ready.set_exception(_refused(str(error)))
         if self._expected > _FINAL:
             self._transport.set_protocol(self._driver)
-            data, self._data = self._data, b""
+            data = self._data
+            self._data = b""
             self._driver.data_received(data)
 
     def _next(self) -> bytes:
@@ -109,7 +114,8 @@ class _Binding(asyncio.Protocol):
             raise ValueError("the server's answer is too long")
         if len(self._data) < max(5, end):
             return b""
-        message, self._data = self._data[:end], self._data[end:]
+        message = self._data[:end]
+        self._data = self._data[end:]
         return message
 
     def _answer(self, message: bytes) -> None:
@@ -117,7 +123,8 @@ class _Binding(asyncio.Protocol):
             fields = {chr(one[0]): one[1:].decode(errors="replace") for one in message[5:].split(b"\0") if one}
             self._ready.set_exception(asyncpg.PostgresError.new(fields))
             return
-        step, content = int.from_bytes(message[5:9]), message[9:]
+        step = int.from_bytes(message[5:9])
+        content = message[9:]
         if message[:1] != b"R" or step != self._expected or (step == _SASL and _MECHANISM not in content.split(b"\0")):
             raise ValueError(
                 "the server does not offer SCRAM-SHA-256-PLUS for this login; use scram-sha-256 in pg_hba.conf, or "

@@ -64,7 +64,9 @@ class Database:
         pool_mode: PoolMode = "auto",
         direct_url: str | None = None,
     ) -> None:
-        self._url, self._timeout, self._secret = url, timeout, secret
+        self._url = url
+        self._timeout = timeout
+        self._secret = secret
         self._login = Login(url, secret, timeout)
         self._place: dict[str, object] = {}
         if host is not None:

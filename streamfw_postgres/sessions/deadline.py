@@ -19,7 +19,8 @@ class Deadline:
     __slots__ = ("_expired", "_seconds", "_timer")
 
     def __init__(self, seconds: float, expired: Callable[[], None]) -> None:
-        self._seconds, self._expired = seconds, expired
+        self._seconds = seconds
+        self._expired = expired
         self._start(_EXTENSIONS)
 
     def _start(self, extensions: int) -> None:

@@ -194,7 +194,8 @@ class DedicatedConnection:
     async def close(self, seconds: float = 2.0) -> None:
         """Close the connection for good. Waits at most `seconds` for the server, and never raises."""
         self._closed = True
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is None or connection.is_closed():
             return
         if self._lock.locked():  # a statement is running, and its caller gets BrokerClosed

@@ -33,7 +33,9 @@ from .dedicated import DedicatedConnection
 __all__ = ["IDLE", "LeaderElection"]
 
 IDLE = {"idle_session_timeout": "15s"}
-TERM, _LATELY = 10.0, 120.0  # seconds
+# Seconds.
+TERM = 10.0
+_LATELY = 120.0
 STEADY = 20  # notifications between two looks, from which a process listens less
 _DEAF = 30.0  # seconds until it listens to all again, in case the traffic has ended
 _SELDOM = 3  # polls between the looks of a process that does not listen
@@ -164,7 +166,8 @@ class LeaderElection:
         return max(usual, self._term_ends) if self._candidate.has_others else math.inf
 
     async def _listen(self, has_successor: bool) -> None:
-        heard, self._heard = self._heard, 0
+        heard = self._heard
+        self._heard = 0
         wanted = self._all
         if heard >= STEADY and self.channels == self._all:
             self._deaf_until = time.monotonic() + _DEAF

@@ -45,7 +45,8 @@ class Login:
         kept = [part for part in query.split("&") if part.partition("=")[0] not in ("channel_binding", *KEEPALIVES)]
         self._dsn = f"{place}?{'&'.join(kept)}"
         self._query = dict(parse_qsl(query))
-        self._secret, self._timeout = secret, timeout
+        self._secret = secret
+        self._timeout = timeout
         self._has_worked = False
         self.hosts = Hosts(self._dsn, timeout)
 

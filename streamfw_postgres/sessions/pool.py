@@ -36,7 +36,9 @@ class _Deadline:
     __slots__ = ("_running", "connection", "ticks")
 
     def __init__(self, connection: Pooled, running: set[_Deadline]) -> None:
-        self.connection, self.ticks, self._running = connection, 0, running
+        self.connection = connection
+        self.ticks = 0
+        self._running = running
         running.add(self)
 
     def cancel(self) -> None:
@@ -78,7 +80,8 @@ class HandlerPool:
     def __init__(
         self, connect: Connector, size: int, isolation: Isolation, timeout: float, url: str, owner: Supervisor
     ) -> None:
-        self._connect, self._url = connect, url
+        self._connect = connect
+        self._url = url
         self.size = size
         self.lenders: set[object] = set()  # ORMs that are known to use this database
         self.limits: dict[object, Mapping[str, float]] = {}  # the time limits of their sessions, if known
@@ -276,7 +279,8 @@ class HandlerPool:
         self._return_warm()
 
     def _return_warm(self) -> None:
-        warm, self._warm = self._warm, []
+        warm = self._warm
+        self._warm = []
         for proxy in cast("list[Any]", warm):
             if proxy._con is not None:
                 proxy._holder._release()
@@ -287,7 +291,8 @@ class HandlerPool:
         self._closed = True
         self._cool()
         await self.silence.close()
-        pool, self._pool = self._pool, None
+        pool = self._pool
+        self._pool = None
         if pool is None:
             return
         try:

@@ -60,13 +60,15 @@ class PoolerSession(Session):
         self._server_caps = self._server_caps._replace(jit=False)  # or asyncpg sets it for the session, to read types
         self._settings: dict[str, str] = {}
         self._described: dict[str, object] = {}
-        self._script, self._messages = "", b""
+        self._script = ""
+        self._messages = b""
         self._identity: str | None = None
         self._on_move: Callable[[str], None] = lambda _: None
 
     def expect_server(self, identity: str, on_move: Callable[[str], None]) -> None:
         """Call `on_move` with the new identity before any transaction with settings begins on another server."""
-        self._identity, self._on_move = identity, on_move
+        self._identity = identity
+        self._on_move = on_move
         if self._settings:
             self.configure({})
 
@@ -151,7 +153,8 @@ class PoolerSession(Session):
             return await super()._do_execute(*args, **options)
 
         async def with_settings(statement: object, timeout: float | None) -> object:
-            protocol, sent = self._protocol, self._protocol.queries_count
+            protocol = self._protocol
+            sent = self._protocol.queries_count
             self._transport.write(self._messages)
             try:
                 return await executor(statement, timeout)

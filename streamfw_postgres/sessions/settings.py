@@ -113,7 +113,8 @@ class Session(asyncpg.Connection):
         if LEAKS_CANCELLATIONS:
             await outlast_cancellation(self)
         if self._along and not args:
-            query, self._along = f"{query.rstrip('; ')}; {self._along}", ""
+            query = f"{query.rstrip('; ')}; {self._along}"
+            self._along = ""
         if self.watch is None or args:
             self.answered = await super().execute(query, *args, timeout=timeout)
             return self.answered

@@ -49,7 +49,11 @@ class SessionPool:
     """
 
     def __init__(self, name: str, connect: Connector, size: int, timeout: float, for_users: bool = False) -> None:
-        self.name, self.connect, self.timeout, self._size, self._for_users = name, connect, timeout, size, for_users
+        self.name = name
+        self.connect = connect
+        self.timeout = timeout
+        self._size = size
+        self._for_users = for_users
         self.impatient = {**self.own(timeout), "lock_timeout": _LOCK_TIMEOUT}
         self.settings: dict[Session, Mapping[str, str]] = {}
         """All sessions, with their current settings."""
@@ -67,7 +71,10 @@ class SessionPool:
         """Let this pool and `others` have one session together. None of them has been used yet."""
         turns = asyncio.Semaphore(1)
         for pool in (self, *others):
-            pool._size, pool._turns, pool._idle, pool.settings = 1, turns, self._idle, self.settings
+            pool._size = 1
+            pool._turns = turns
+            pool._idle = self._idle
+            pool.settings = self.settings
 
     def own(self, timeout: float) -> dict[str, str]:
         """Return the settings for statements that have `timeout` seconds each."""
@@ -185,7 +192,8 @@ class SharedConnection(DedicatedConnection):
         self, name: str, pool: SessionPool, timeout: float | None = None, patience: float = float("inf")
     ) -> None:
         super().__init__(name, pool.connect, timeout or pool.timeout)
-        self._pool, self._session = pool, pool.own(self._timeout)
+        self._pool = pool
+        self._session = pool.own(self._timeout)
         self._usual = pool.impatient if timeout is None else self._session
         self._patience = patience if timeout is None else 0.0
         self.took = 0.0
@@ -210,7 +218,8 @@ class SharedConnection(DedicatedConnection):
 
     async def _call(self, work: Callable[[asyncpg.Connection], Awaitable[T]], timeout: float | None) -> T:
         async with self._lock:
-            began, pause = time.monotonic(), 0.01
+            began = time.monotonic()
+            pause = 0.01
             while True:
                 try:
                     return await self._once(work, timeout, self._usual)
@@ -230,10 +239,13 @@ class SharedConnection(DedicatedConnection):
         if (silence := pool.pace.silence * pool.stretch) < (timeout or self._timeout) and settings is pool.impatient:
             timeout = silence
         session = await pool.acquire(self._timeout)
-        timer, began = Deadline(timeout or self._timeout, partial(self._expire, session)), time.monotonic()
+        timer = Deadline(timeout or self._timeout, partial(self._expire, session))
+        began = time.monotonic()
         try:
             self._check_open()
-            self._connection, self._expired, self.pid = session, False, session.get_server_pid()
+            self.pid = session.get_server_pid()
+            self._connection = session
+            self._expired = False
             if pool.settings[session] is not settings and pool.settings[session] != settings:
                 pool.settings[session] = {}
                 await configure(session, settings)
@@ -246,7 +258,8 @@ class SharedConnection(DedicatedConnection):
             return result
         except DRIVER_ERRORS as error:
             if self._expired:
-                pool.stretch, pool.pace.failing = min(2 * pool.stretch, _MOST_STRETCH), True
+                pool.stretch = min(2 * pool.stretch, _MOST_STRETCH)
+                pool.pace.failing = True
             if self._expired or isinstance(error, asyncpg.ReadOnlySQLTransactionError):
                 pool.end_idle()  # they lead to the same server
             raise self._error(error, timeout) from error
@@ -255,7 +268,8 @@ class SharedConnection(DedicatedConnection):
             raise
         finally:
             timer.cancel()
-            self._connection, self.took = None, time.monotonic() - began
+            self._connection = None
+            self.took = time.monotonic() - began
             pool.release(session)
 
 
@@ -288,7 +302,8 @@ class BorrowedConnection(DedicatedConnection):
         """Return the session. It is closed if it is still in use."""
         if self._lock.locked():
             self.terminate()
-        session, self._connection = self._connection, None
+        session = self._connection
+        self._connection = None
         if session is not None:
             self._pool.take_back(session)
 

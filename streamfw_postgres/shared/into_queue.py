@@ -82,7 +82,8 @@ async def into_queue(table: LogTable, store: JournalStore, group: str, forgotten
 
     Raises `Removed` for an unknown group, and `BrokerUnavailable` while shared subscribers run.
     """
-    what, schema = f"group {group!r} of {table.name!r}", table.host.settings.schema
+    what = f"group {group!r} of {table.name!r}"
+    schema = table.host.settings.schema
     replica = Replica(await store.open_journal(table.identity + FORGOTTEN * forgotten, group, False), what)
     role = table.host.shared("turning a shared group into a queue", PATIENT)
     await _wait_for_writers(role, schema)

@@ -42,8 +42,11 @@ class PostgresJournal(Journal):
     """See `Journal`."""
 
     def __init__(self, host: LogHost, number: int, group: str) -> None:
-        self._host, self._id, self._group = host, number, group
-        self._role, self._schema = host.shared("using a journal"), host.settings.schema
+        self._host = host
+        self._id = number
+        self._group = group
+        self._role = host.shared("using a journal")
+        self._schema = host.settings.schema
         self.poll = host.settings.poll
         self._unwatch: Callable[[], None] = lambda: None
 

@@ -61,7 +61,8 @@ class _Watcher:
     commits without a notification."""
 
     def __init__(self, woken: Callable[[], None], intake: int | None) -> None:
-        self._woken, self._intake = woken, intake
+        self._woken = woken
+        self._intake = intake
 
     def to_poll(self, is_extra: bool) -> Poll | None:
         return Poll(self._intake, None, False) if is_extra and self._intake is not None else None
@@ -85,15 +86,20 @@ class PostgresLogs(JournalStore):
     """
 
     def __init__(self, access: Access, waking: Waking, ensure_queue: Callable[[str], Awaitable[None]]) -> None:
-        self._access, self._waking, self._ensure_queue = access, waking, ensure_queue
-        self.settings, self.shared, self.available = access.settings, access.shared, waking.available
+        self._access = access
+        self._waking = waking
+        self._ensure_queue = ensure_queue
+        self.settings = access.settings
+        self.shared = access.shared
+        self.available = waking.available
         self.log_tables: dict[str, LogTable] = {}
         self._published_since_look = 0
         self._looked_at = -math.inf
 
     def watch(self, name: str, woken: Callable[[], None], intake: int | None = None) -> Callable[[], None]:
         """See `LogHost.watch`."""
-        watcher, waking = _Watcher(woken, intake), self._waking
+        watcher = _Watcher(woken, intake)
+        waking = self._waking
         waking.wakes.add(name, watcher)
         waking.listen()
         waking.poller.add(watcher)
@@ -191,7 +197,8 @@ class PostgresLogs(JournalStore):
             self._published_since_look += len(items)
             now = asyncio.get_running_loop().time()
             if self._published_since_look > _LOOK_AFTER_MESSAGES and now > self._looked_at + _LOOK_AFTER_SECONDS:
-                self._published_since_look, self._looked_at = 0, now
+                self._published_since_look = 0
+                self._looked_at = now
                 with suppress(BrokerError):  # the database user may only have the right to publish
                     if await self._access.publishing.fetch(statement(_ANY, self.settings.schema), None):
                         await self.logs()

@@ -34,7 +34,8 @@ class QueueLog(OpenLog):
 
     def __init__(self, table: LogTable, start: Position, budget: Budget) -> None:
         super().__init__(table, start)
-        self._reads, self._budget = Combined(self._read_small), budget
+        self._reads = Combined(self._read_small)
+        self._budget = budget
 
     async def _read_small(self, addresses: Sequence[int]) -> list[SharedDelivery | int | None]:
         rows = await self.table.fetch(_READ, f"{{{','.join(map(str, addresses))}}}")

@@ -38,10 +38,12 @@ class PostgresQueue(StoredQueue):
         table = host.log_tables.get(self.name)
         if table is None or table.id != number:
             table = host.log_tables[self.name] = LogTable(host, number, self.name, partitions, intake)
-        self._host, self._table = host, table
+        self._host = host
+        self._table = table
 
     async def save(self, keep: int | None = None) -> bool:
-        old, new = msgspec.json.decode(self._text, type=Definition), self.definition
+        old = msgspec.json.decode(self._text, type=Definition)
+        new = self.definition
         text = msgspec.json.encode(new).decode()
         # Otherwise new messages of a FIFO queue would pass those with the older, longer delay.
         delays = [int(one.attributes["DelaySeconds"]) for one in (old, new) if one.fifo]
@@ -89,7 +91,8 @@ class PostgresCatalog(Catalog):
     """See `Catalog`."""
 
     def __init__(self, host: PostgresLogs) -> None:
-        self._host, self._role = host, host.shared("managing SQS queues")
+        self._host = host
+        self._role = host.shared("managing SQS queues")
 
     async def _rows(self, sql: str, *values: object) -> list[asyncpg.Record]:
         return await self._role.fetch(statement(sql, self._host.settings.schema), *values)
@@ -127,7 +130,8 @@ class PostgresSqsStore(SqsStore):
     """See `SqsStore`."""
 
     def __init__(self, access: Access, logs: PostgresLogs) -> None:
-        self._access, self._logs = access, logs
+        self._access = access
+        self._logs = logs
 
     async def sqs_catalog(self) -> Catalog:
         """See `SqsStore.sqs_catalog`."""

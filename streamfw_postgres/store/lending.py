@@ -42,7 +42,8 @@ class BlockingPool:
     """The pool for a `def` handler. The methods are those of ``asyncpg.Pool``, and each call commits by itself."""
 
     def __init__(self, pool: asyncpg.Pool) -> None:
-        self._pool, self._loop = pool, asyncio.get_running_loop()
+        self._pool = pool
+        self._loop = asyncio.get_running_loop()
 
     def execute(self, query: str, *args: object) -> str:
         """Return the status."""

@@ -27,7 +27,8 @@ class PsycopgLink:
 
     def __init__(self, driver: psycopg.Connection | psycopg.AsyncConnection) -> None:
         PSYCOPG.require()
-        self._driver, self._terminated = driver, False
+        self._driver = driver
+        self._terminated = False
         self.isolation = driver.isolation_level.name.lower() if driver.isolation_level else None
 
     async def execute(self, sql: str, *values: object) -> str:

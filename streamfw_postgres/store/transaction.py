@@ -192,7 +192,9 @@ class PooledTransaction(PostgresUnit):
     _limits: Mapping[str, float] = {}
 
     def __init__(self, pool: HandlerPool, publisher: Publisher, home: object = None) -> None:
-        self._pool, self._publisher, self._home = pool, publisher, home
+        self._pool = pool
+        self._publisher = publisher
+        self._home = home
 
     def belongs_to(self, connection: object) -> bool:
         """See `UnitOfWork.belongs_to`."""
@@ -200,7 +202,9 @@ class PooledTransaction(PostgresUnit):
 
     async def __aenter__(self) -> Self:
         """Begin the transaction. Raises `BrokerError` if there is no connection."""
-        pool, lender, isolation = self._pool, self.terms.lender, self._pool.isolation
+        pool = self._pool
+        lender = self.terms.lender
+        isolation = self._pool.isolation
         if lender is None:
             self._take(await pool.acquire())
         else:
@@ -281,8 +285,10 @@ class PooledTransaction(PostgresUnit):
     def _take(self, connection: Pooled) -> None:
         self.connection = connection
         self.link = link = self.connection._con  # the handler's proxy costs a lookup per call
-        self._limits, self._prepared = link.limits, link.prepared
-        self._open, self._began = True, time.monotonic()
+        self._limits = link.limits
+        self._prepared = link.prepared
+        self._open = True
+        self._began = time.monotonic()
 
     def _commit(self) -> Awaitable[str]:
         first: list[Statement] = [UNGUARD] if self._guarded else []

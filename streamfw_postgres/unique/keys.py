@@ -43,12 +43,15 @@ class UniqueKeys:
     """Shares `role` with all other publishes, so none of its statements waits for a lock or reads a whole table."""
 
     def __init__(self, role: DedicatedConnection, statements: PublishStatements, settings: Settings) -> None:
-        self._role, self._sql, self._settings = role, statements, settings
+        self._role = role
+        self._sql = statements
+        self._settings = settings
         self._trying = asyncio.Lock()  # other publishes queue behind one try at most
 
     async def publish(self, message: Outgoing) -> PublishError | None:
         """Store a unique message, after any open transaction that holds its key. Raises `BrokerError`."""
-        settings, pause = self._settings, 0.01
+        settings = self._settings
+        pause = 0.01
         deadline = time.monotonic() + settings.command_timeout
         while True:
             try:
@@ -85,7 +88,8 @@ class UniqueKeys:
 
     async def _sweep(self) -> None:
         if await self._role.value(placed(MAY_SWEEP_SQL, self._settings.schema)):
-            after, sweep = ["", ""], placed(SWEEP_SQL, self._settings.schema)
+            after = ["", ""]
+            sweep = placed(SWEEP_SQL, self._settings.schema)
             while after := await self._role.value(sweep, *after):  # noqa: ASYNC110
                 await asyncio.sleep(_REST)
 
@@ -94,7 +98,9 @@ class PostgresUniqueMessages(UniqueMessages):
     """See `UniqueMessages`. `available` wakes the subscribers of a queue."""
 
     def __init__(self, access: Access, available: Callable[[str], None]) -> None:
-        self._access, self._schema, self._available = access, access.settings.schema, available
+        self._access = access
+        self._schema = access.settings.schema
+        self._available = available
 
     async def windows(self, name: str) -> dict[str, str]:
         """Return the unique keys whose windows are open, by message id. The table may be missing."""

@@ -67,7 +67,8 @@ async def catch_up(role: DedicatedConnection, plans: Sequence[SlotPlan], stoppin
         if sql.get_server_version().major < KEEPS_SLOTS or await sql.fetchval("select pg_is_in_recovery()"):
             return
         await _wait_for_flush(sql)
-        released, received = time.monotonic() + _RELEASED, time.monotonic() + _RECEIVED
+        released = time.monotonic() + _RELEASED
+        received = time.monotonic() + _RECEIVED
         for plan in plans:
             while not await _moved(sql, plan, seconds, stopping, received):
                 if time.monotonic() > released:
@@ -84,7 +85,8 @@ async def catch_up(role: DedicatedConnection, plans: Sequence[SlotPlan], stoppin
 
 async def _wait_for_flush(sql: asyncpg.Connection) -> None:
     """A slot reads only what is on the disk. To force that would take a write, which holds back other slots."""
-    written, deadline = await sql.fetchval(_WRITTEN), time.monotonic() + _FLUSHED
+    written = await sql.fetchval(_WRITTEN)
+    deadline = time.monotonic() + _FLUSHED
     while not await sql.fetchval(_IS_FLUSHED, written):
         if time.monotonic() > deadline:
             break

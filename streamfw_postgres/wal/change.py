@@ -64,7 +64,8 @@ class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_
 
     def mistakes(self) -> list[str]:
         """Return what is wrong with these options, as sentences."""
-        found, kind = [], self.spelling
+        found = []
+        kind = self.spelling
         for option in ("slot", "publication"):
             value = getattr(self, option)
             if value is not None and not (isinstance(value, str) and _NAME.fullmatch(value)):

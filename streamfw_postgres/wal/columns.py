@@ -23,7 +23,9 @@ _TYPES: Final = """
 select oid, typtype::text, typbasetype, case when typcategory = 'A' then typelem else 0 end
 from pg_type where oid = any($1::oid[])"""
 _BUILT_IN: Final = "select oid from pg_type where typname = $1 and typnamespace = 'pg_catalog'::regnamespace"
-_TEXT, _TEXTS = 25, 1009  # oids
+# Oids.
+_TEXT = 25
+_TEXTS = 1009
 _MARKS_NO_KEY: Final = "fn"  # replica identities with which the log says that all columns, or none, are the key
 # $1 table, $2 transaction, $3 publication. Old rows may have a negative age.
 _ATTRIBUTES: Final = """
@@ -57,7 +59,8 @@ def _matched(logged: Sequence[Column], attributes: Sequence[_Attribute]) -> dict
     names = {column.name for column in logged}
     drops = sorted((one for one in attributes if one.dropped), key=lambda one: one.age % 2**32, reverse=True)
     older = sum(not one.newer for one in drops)
-    best, found = -1, {one.name: one for one in attributes if one.name in names}
+    best = -1
+    found = {one.name: one for one in attributes if one.name in names}
     for present in ([one for one in attributes if one.name in names or not one.unpublished], attributes):
         for count in sorted(range(len(drops) + 1), key=lambda count: abs(count - older)):
             gone = set(drops[:count])
@@ -65,7 +68,8 @@ def _matched(logged: Sequence[Column], attributes: Sequence[_Attribute]) -> dict
             pairs = {column.name: one for column, one in zip(logged, left, strict=False)}
             score = sum(name == one.name for name, one in pairs.items())
             if len(left) >= len(logged) and score > best:
-                best, found = score, pairs
+                best = score
+                found = pairs
             if best == len(logged):
                 return found
     return found
@@ -81,7 +85,9 @@ class Columns:
     """Completes descriptions of tables, and remembers the types of one database. `warn`: logs a text once."""
 
     def __init__(self, role: DedicatedConnection, publication: str, warn: Callable[[str], None]) -> None:
-        self._role, self._publication, self._warn = role, publication, warn
+        self._role = role
+        self._publication = publication
+        self._warn = warn
         self.clear()
 
     def clear(self) -> None:

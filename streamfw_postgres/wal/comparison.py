@@ -45,18 +45,24 @@ class Comparison:
         handover: Handover,
         open_stream: Callable[[], Awaitable[ReplicationStream]],
     ) -> None:
-        self._plan, self._role, self._changes, self._record = plan, role, changes, record
-        self._handover, self._open_stream = handover, open_stream
+        self._plan = plan
+        self._role = role
+        self._changes = changes
+        self._record = record
+        self._handover = handover
+        self._open_stream = open_stream
         self.read_last = False
         """Whether no other process has read since this one."""
 
     async def resume(self, stream: ReplicationStream) -> int:
         """Compare the log with what was read before. Return the position of the slot."""
-        slot, positions = self._plan.slot, self._changes.positions
+        slot = self._plan.slot
+        positions = self._changes.positions
         # On this connection, because another one may lead to another server.
         found = await stream.command(_RESUMED.replace("$1", f"'{slot}'"))
         ((active, confirmed, in_recovery),) = await self.of_slot(found)
-        start, (history, end) = int(confirmed or 0), await read_history(stream)
+        start = int(confirmed or 0)
+        history, end = await read_history(stream)
         try:
             await refuse_lost(self._role, slot, bool(self._plan.tables))
         except BrokerRefused:
@@ -96,7 +102,9 @@ class Comparison:
 
     async def _compare(self, history: History, end: int) -> None:
         """Report a gap if the log lacks changes that were delivered. `end`: of that log."""
-        record, known, judged = self._record, self._changes.positions.history, 0
+        record = self._record
+        known = self._changes.positions.history
+        judged = 0
         if not self._changes.delivered:
             pass
         elif history.system != known.system:

@@ -145,7 +145,8 @@ class Continuity:
     """The record of one slot. Without the table of `SlotRecords`, it lasts as long as this object."""
 
     def __init__(self, server: LogServer, plan: SlotPlan) -> None:
-        self._server, self._plan = server, plan
+        self._server = server
+        self._plan = plan
         self._records = SlotRecords(server.primary, server.schema)
         self.gaps = Gaps(self._records, plan.slot, bool(plan.tables))
         self.read_until = 0
@@ -159,7 +160,8 @@ class Continuity:
         `created`: the slot is known to be new. `quiet`: a new slot or an altered publication is no further gap.
         `judged`: a timeline of which the caller knows whether it has lost anything. Raises `BrokerError`.
         """
-        server, plan = self._server, self._plan
+        server = self._server
+        plan = self._plan
         found = await read_surroundings(server, plan)
         slot = await self._examine(found, created)
         has_missed_nothing = found is not None and not slot.is_moved and found.lineage.since <= self.read_until
@@ -194,8 +196,10 @@ class Continuity:
     async def check_upgrade(self, added: Collection[Wal]) -> None:
         """Notice ``pg_upgrade`` before the publication is altered, which removes its signs. `added`: the tables that
         the publication lacks. Raises `BrokerError`."""
-        server, plan = self._server, self._plan
-        record, found = await self._record(), await read_surroundings(server, plan)
+        server = self._server
+        plan = self._plan
+        record = await self._record()
+        found = await read_surroundings(server, plan)
         if record is None or record.lineage is None or found is None or found.lineage.system == record.lineage.system:
             return
         published = tuple(source for source in plan.sources if source not in added)
@@ -281,7 +285,8 @@ class Continuity:
         if text is None:  # the review reports it
             await self.gaps.refresh()
             return
-        now, before = msgspec.json.decode(text, type=_Published), self._published
+        now = msgspec.json.decode(text, type=_Published)
+        before = self._published
         if record is not None:
             before = msgspec.json.decode(record.published, type=_Published)
         if before is not None and is_upgraded:

@@ -104,7 +104,10 @@ class Copier:
     """Copies the tables of one slot."""
 
     def __init__(self, changes: Distribution, role: DedicatedConnection, schema: str, plan: SlotPlan) -> None:
-        self._changes, self._role, self._schema, self._plan = changes, role, schema, plan
+        self._changes = changes
+        self._role = role
+        self._schema = schema
+        self._plan = plan
         self._chunk: _Chunk | None = None
         self._size = _CHUNK  # lower after large rows, because the server also formats those that it cuts off
         self.place: tuple[str, str] | None = None
@@ -132,7 +135,9 @@ class Copier:
                         pass
                 finally:
                     self.place = self._chunk = None
-                    self._recent, self._forgot, self._unseen = [], True, lambda xid: True
+                    self._recent = []
+                    self._forgot = True
+                    self._unseen = lambda xid: True
             await asyncio.sleep(_AGAIN)
 
     async def _stored(self, sql: str, source: Wal, *values: object) -> list[asyncpg.Record]:
@@ -146,7 +151,8 @@ class Copier:
         ((oid, origin),) = found
         progress = _Progress(*(await self._stored(table_copies.START_SQL, source))[0])
         await self._stored(table_copies.CONFIRM_SQL, source, origin)
-        losses, chunk = self._changes.losses, None
+        losses = self._changes.losses
+        chunk = None
         if progress.origin in (None, origin):
             if progress.finished:
                 return False
@@ -154,7 +160,8 @@ class Copier:
                 verb = "begins" if progress.after is None else "continues"
                 log.info("the snapshot of table %r %s (slot %s)", source.table, verb, self._plan.slot)
             if self._forgot:
-                self.place, self._forgot = source.place, False
+                self.place = source.place
+                self._forgot = False
                 await self._await_writers(source, oid)
             chunk = await self._role.run(partial(self._read, source, oid, progress))
         if chunk is None and found != await self._role.fetch(ORIGIN_SQL, self._plan.publication, *source.place):
@@ -172,7 +179,8 @@ class Copier:
         return True
 
     async def _await_writers(self, source: Wal, oid: int) -> None:
-        writers, looks = {*map(tuple, await self._role.fetch(WRITERS_SQL, oid))}, 0
+        writers = {*map(tuple, await self._role.fetch(WRITERS_SQL, oid))}
+        looks = 0
         while writers:
             await asyncio.sleep(_LOOK)
             if (looks := looks + 1) == _PATIENT:
@@ -188,7 +196,8 @@ class Copier:
             table = await describe(sql, oid, self._plan.publication)
             if not progress.fits(table):
                 return None
-            relation, width = table.relation, len(table.primary_key)
+            relation = table.relation
+            width = len(table.primary_key)
             await self._changes.routes.learn(relation)
             keyed = 0 < len(relation.key) == len(table.identity)
             if not keyed and relation.identity == "f" and {"update", "delete"} & {*source.operations}:
@@ -200,15 +209,19 @@ class Copier:
             records = await sql.fetch(table.chunk_sql(bool(after), self._size, _BYTES), *after)
             final = not records or (len(records) < self._size and records[-1][-2] < _BYTES)
             self._size = _CHUNK if final else min(_CHUNK, 2 * len(records))
-            head, rows, last = b"I" + oid.to_bytes(4) + b"N", [], None
+            head = b"I" + oid.to_bytes(4) + b"N"
+            rows = []
+            last = None
             for record in records:
                 values = [None if text is None else text.encode() for text in record[width:-2]]
                 row = ChangedRow("snapshot", relation, _NOWHERE, 0, head + packed_values(values))
                 rows.append((str(key_of(row)) if keyed else "\x1f".join(record[:width]), row))
             if records:
-                last, self._unseen = list(records[-1][:width]), unseen_by(records[0][-1])
+                last = list(records[-1][:width])
+                self._unseen = unseen_by(records[0][-1])
                 self._recent = [change for change in self._recent if self._unseen(change[0])]
-            token, shape = secrets.token_hex(8), msgspec.json.encode(table.shape).decode()
+            token = secrets.token_hex(8)
+            shape = msgspec.json.encode(table.shape).decode()
             self._chunk = chunk = _Chunk(token.encode(), progress.started, rows, last, shape, final, asyncio.Future())
             await sql.execute(_MARK, COPY_PREFIX, token)
         return chunk
@@ -223,7 +236,8 @@ class Copier:
         if not delivered and row.operation != "delete":
             return  # the subscriber gets this row only from the copy
         if len(self._recent) >= _RECENT:
-            self._recent, self._forgot = [], True
+            self._recent = []
+            self._forgot = True
         old, new = row.images()
         whole = new is None or UNCHANGED not in new
         self._recent += [(xid, key_of(row, image), whole) for image in (old, new) if image is not None]
@@ -238,7 +252,8 @@ class Copier:
         usable = not self._forgot and all(changed.get(key, True) for key, _ in chunk.rows)
         if usable:
             for number, (_, row) in enumerate(chunk.rows):
-                row.transaction, row.number = message.transaction, number
+                row.transaction = message.transaction
+                row.number = number
             rows = [(key, row) for key, row in chunk.rows if key not in changed]
             self._changes.put_copies(rows, chunk.started.strftime("%Y%m%d%H%M%S%f"))
         chunk.delivered.set_result(usable)

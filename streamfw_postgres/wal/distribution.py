@@ -30,7 +30,9 @@ class Distribution:
     """The changes of one slot that this process has. `limit`: bytes of those that wait."""
 
     def __init__(self, plan: SlotPlan, routes: Routes, limit: int) -> None:
-        self._plan, self.routes, self.limit = plan, routes, limit
+        self._plan = plan
+        self.routes = routes
+        self.limit = limit
         self.feeds: dict[tuple[str, str], Feed] = {}
         self.positions = Positions(plan.shard)
         self.room = Signal()
@@ -80,7 +82,8 @@ class Distribution:
     def put(self, rows: list[ChangedRow], copying: Callable[[ChangedRow, bool], None] | None) -> None:
         """Share out consecutive changes of one transaction, table and operation. `copying`: `Copier.changed`, while
         a table is copied."""
-        positions, first = self.positions, rows[0]
+        positions = self.positions
+        first = rows[0]
         place = first.transaction.lsn
         if not positions.is_new(place, first.number):  # some are here since before the connection was lost
             rows = [row for row in rows if positions.is_new(row.transaction.lsn, row.number)]
@@ -104,7 +107,8 @@ class Distribution:
 
     def put_message(self, message: LogicalMessage) -> None:
         """Share out a message of the log."""
-        feed, place = self.routes.sources.get(("", message.prefix)), message.transaction.lsn
+        feed = self.routes.sources.get(("", message.prefix))
+        place = message.transaction.lsn
         if feed is not None and self.positions.is_new(place, message.number):
             progress = self.positions.progress
             if progress.is_skipping and progress.skips(message):

@@ -76,9 +76,15 @@ class Feed:
         valid: dict[int, tuple[float, Callable[[], None]]],
         holding: dict[int, bool],
     ) -> None:
-        self._subscription, self._shard, self._decoder, self._max_body = subscription, shard, decoder, max_body
-        self._queue, self._arrived, self._valid = queue, arrived, valid
-        self._name, self._order = subscription.name, subscription.ordered_by
+        self._subscription = subscription
+        self._shard = shard
+        self._decoder = decoder
+        self._max_body = max_body
+        self._queue = queue
+        self._arrived = arrived
+        self._valid = valid
+        self._name = subscription.name
+        self._order = subscription.ordered_by
         self._lane = shard if self._order == "partition" else None
         self.wal = cast(LogSource, subscription.source)
         self.open: dict[int, WalDelivery] = {}
@@ -103,12 +109,19 @@ class Feed:
     def put(self, rows: Sequence[ChangedRow], number: int, identity: Callable[[int], str]) -> int:
         """Take changes of one transaction, table and operation, and return their bytes. `number`: that of the first
         one. `identity`: returns the message id for a place in the transaction."""
-        name, shard, by_key, lane, add = self._name, self._shard, self._order == "key", self._lane, self._queue.append
-        operation, committed_at = rows[0].operation, rows[0].transaction.committed_at
-        may_cross, total = by_key and operation in ("update", "truncate"), 0
+        name = self._name
+        shard = self._shard
+        by_key = self._order == "key"
+        lane = self._lane
+        add = self._queue.append
+        operation = rows[0].operation
+        committed_at = rows[0].transaction.committed_at
+        may_cross = by_key and operation in ("update", "truncate")
+        total = 0
         timed = operation != "snapshot"  # a row that is copied again keeps its id
         for row in rows:
-            key, size = key_of(row), len(row.data)
+            key = key_of(row)
+            size = len(row.data)
             change = WalDelivery(
                 name=name,
                 body=row,
@@ -136,7 +149,8 @@ class Feed:
         """Take a message that stands in the log itself."""
         key: str | None = None
         lane: str | None = ""
-        body, headers = message.content, NO_HEADERS
+        body = message.content
+        headers = NO_HEADERS
         known = unpacked(message.content) if isinstance(self.wal, EmittedMessages) else None
         if known is not None:
             identity, key, headers, body = known
@@ -228,7 +242,8 @@ class Feed:
     async def finish(self, end: float, seconds: float) -> None:
         """After `rest`, handle the changes whose number is below `end`, and forget the others. Takes at most so
         long."""
-        pump, queue = self._subscription.pump, self._queue
+        pump = self._subscription.pump
+        queue = self._queue
         for change in pump.take_back(lambda change: self._is_ours(change, end, math.inf)):
             del self.open[cast(WalDelivery, change).number]
         first = [change for change in queue if self._is_ours(change, 0, end)]

@@ -60,7 +60,8 @@ class Gap(msgspec.Struct, frozen=True):
 
 def gap_sentence(gaps: Sequence[Gap]) -> str:
     """Describe the gaps of one slot in one line, with the way to accept them."""
-    slot, since = gaps[0].slot, min(gap.noticed_at for gap in gaps)
+    slot = gaps[0].slot
+    since = min(gap.noticed_at for gap in gaps)
     reasons = "; ".join(gap.reason for gap in gaps)
     return one_line(
         f"slot {slot!r} has a gap, noticed at {since.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC: {reasons}. Repair what "
@@ -84,7 +85,8 @@ class Gaps:
     """The gaps of one slot, as this process knows them. `has_tables`: the slot has more than messages."""
 
     def __init__(self, records: SlotRecords, slot: str, has_tables: bool) -> None:
-        self._records, self._slot = records, slot
+        self._records = records
+        self._slot = slot
         self._remedy = _COPY_AGAIN if has_tables else _SEND_AGAIN
         self.stored: Sequence[Gap] = ()
         """Those of any process, at the last `refresh`."""

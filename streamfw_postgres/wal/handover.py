@@ -136,7 +136,9 @@ class Handover:
     which is `BrokerRefused` if the app has an old number."""
 
     def __init__(self, server: LogServer, plan: SlotPlan, first: str) -> None:
-        self._server, self._plan, self._first = server, plan, first
+        self._server = server
+        self._plan = plan
+        self._first = first
         self._mark = mark_of(first).encode()
         self._awaited: Sequence[str] = ()
         self.since: float | None = None
@@ -162,7 +164,8 @@ class Handover:
 
     async def check(self, needed: bool = False) -> list[FormerSlot]:
         """Return the old slots, if this reader is still wanted. Raises `Retired`."""
-        plan, found = self._plan, await former_slots(self._server, self._first, needed)
+        plan = self._plan
+        found = await former_slots(self._server, self._first, needed)
         if any(old.shards != plan.shards for old in found):
             await self._server.primary.run(partial(check_number, self._first, plan.shards))
         if plan.is_surplus and all(old.slot != plan.slot for old in found):
@@ -178,8 +181,10 @@ class Handover:
     async def begin(self) -> bool:
         """Prepare the slot, which this process has locked. Return whether it has changes from before the mark. Raises
         `Retired`."""
-        plan, reader = self._plan, self._server.reader
-        self.since, self.finished = None, False
+        plan = self._plan
+        reader = self._server.reader
+        self.since = None
+        self.finished = False
         old = next((one for one in await self.check() if one.slot == plan.slot), None)
         if old is None or (confirmed := await reader.value(_CONFIRMED, plan.slot)) is None:
             return False
@@ -196,7 +201,8 @@ class Handover:
 
     async def may_pass(self, mark: LogicalMessage, is_settled: bool) -> bool:
         """Return whether the changes behind a mark may be handled. `is_settled`: this slot's earlier ones are."""
-        plan, position = self._plan, mark.transaction.lsn
+        plan = self._plan
+        position = mark.transaction.lsn
         self.since = self.since or time.monotonic()
         if not is_settled or await self._server.primary.value(_UNSEEN, str(mark.transaction.xid)):
             return False
@@ -217,7 +223,8 @@ class Handover:
         await self._server.primary.fetch(placed(_PASS, self._server.schema), self._plan.slot, position)
 
     async def _hand_gaps_over(self) -> None:
-        server, slot = self._server, self._plan.slot
+        server = self._server
+        slot = self._plan.slot
         records = SlotRecords(server.primary, server.schema)
         of_first = Gaps(records, self._first, has_tables=True)
         for gap in await read_gaps(records, slot):

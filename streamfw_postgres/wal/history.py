@@ -44,7 +44,8 @@ def _position(text: str) -> int:
 async def read_history(stream: ReplicationStream) -> tuple[History, int]:
     """Return the history of a server's log, and its end. Raises `BrokerError`."""
     ((system, current, end, *_),) = await stream.command("IDENTIFY_SYSTEM")
-    timelines, starts = [], [0]
+    timelines = []
+    starts = [0]
     if current != "1":
         ((_, content),) = await stream.command(f"TIMELINE_HISTORY {current}")
         # Each line: a timeline, where it ended, and why.

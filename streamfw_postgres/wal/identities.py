@@ -128,7 +128,8 @@ def _without_identity(table: Member) -> str:
 async def advice(sql: asyncpg.Connection, tree: Sequence[Member], entry: Entry, publication: str) -> str:
     """Return the remedy for a `write_fault` or a `gap`. Its SQL breaks no other publication of the table."""
     publishers = await sql.fetch(_PUBLISHERS, [one.oid for one in tree], publication)
-    root, version = tree[0], sql.get_server_version().major
+    root = tree[0]
+    version = sql.get_server_version().major
     keyed = [msgspec.structs.replace(one, full=False, identity=one.primary_key) for one in tree]
     steps = [f"alter publication {name} set ({PUBLISH_GENERATED})" for name, _, lacks in publishers if lacks]
     if not any(one.stored for one in tree):

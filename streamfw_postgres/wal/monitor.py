@@ -18,8 +18,11 @@ class SlotMonitor:
     """The facts for the health and the gauges of one slot."""
 
     def __init__(self, slot: str, server: LogServer, routes: Routes, handover: Handover, standby: StandbyLag) -> None:
-        self._slot, self._server, self._routes = slot, server, routes
-        self._handover, self._standby = handover, standby
+        self._slot = slot
+        self._server = server
+        self._routes = routes
+        self._handover = handover
+        self._standby = standby
         self.status: SlotStatus | None = None
         """The slot's status at the last `look`. None while another process reads."""
         self.old_slot: SlotStatus | None = None

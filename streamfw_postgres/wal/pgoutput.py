@@ -130,7 +130,8 @@ class ChangedRow(msgspec.Struct, gc=False, eq=False):
     def images(self) -> tuple[list[Any] | None, list[Any] | None]:
         """Return the old and the new row, each with one value per column: its text as bytes, None, or `UNCHANGED`. The
         old row may have only the key, with None for the rest."""
-        data, count = self.data, len(self.relation.columns)
+        data = self.data
+        count = len(self.relation.columns)
         if self.operation in ("insert", "snapshot"):
             return None, _values(data, 6, count)[0]
         if self.operation == "truncate":
@@ -188,7 +189,10 @@ def in_runs(events: Iterable[Event]) -> list[Event | list[ChangedRow]]:
         elif event.relation is relation and event.operation is operation and event.transaction is transaction:
             run.append(event)
         else:
-            run, relation, operation, transaction = [event], event.relation, event.operation, event.transaction
+            run = [event]
+            relation = event.relation
+            operation = event.operation
+            transaction = event.transaction
             found.append(run)
     return found
 
@@ -252,14 +256,16 @@ class Decoder:
         events, the bytes of each, and the place behind them. Raises `BrokerRefused` for prepared transactions."""
         events: list[Event] = []
         sizes: list[int] = []
-        relations, end = self._relations, len(stream)
+        relations = self._relations
+        end = len(stream)
         last = end - _HEAD.size
         while at <= last:
             frame, length, content, position, kind, oid = _HEAD_AT(stream, at)
             after = at + 1 + length
             if frame != 100 or content != 119 or after > end or length < 30:  # d: data, w: a part of the log
                 break
-            data, at = stream[at + 30 : after], after
+            data = stream[at + 30 : after]
+            at = after
             if kind in _OPERATIONS:
                 number = self._number
                 events.append(ChangedRow(_OPERATIONS[kind], relations[oid], self._transaction, number, data, position))
@@ -276,15 +282,18 @@ class Decoder:
         kind = data[0]
         if kind == 66:  # B: begin
             lsn, committed_at, xid = _BEGIN(data)
-            self._transaction, self._number = Transaction(lsn, committed_at / 1e6 + _EPOCH, xid, self._previous), 0
+            self._transaction = Transaction(lsn, committed_at / 1e6 + _EPOCH, xid, self._previous)
+            self._number = 0
             self.inside = True
             return []
         if kind == 67:  # C: commit
-            self.inside, self._previous = False, _COMMIT(data)[2]
+            self._previous = _COMMIT(data)[2]
+            self.inside = False
             return [Commit(self._transaction, self._previous)]
         if kind == 82:  # R: relation
             relation = _relation(data)
-            relation.type_names, self._type_names = self._type_names, {}
+            relation.type_names = self._type_names
+            self._type_names = {}
             self._relations[relation.oid] = relation
             return [relation]
         if kind == 77:  # M: logical message
@@ -292,7 +301,8 @@ class Decoder:
         if kind == 84:  # T: truncate
             return self._truncated(data, position)
         if kind == 79:  # O: origin
-            self._transaction.origin_lsn, self._transaction.origin = int.from_bytes(data[1:9]), _text(data, 9)[0]
+            self._transaction.origin_lsn = int.from_bytes(data[1:9])
+            self._transaction.origin = _text(data, 9)[0]
             return []
         if kind == 89:  # Y: a type of the next relation
             schema, at = _text(data, 5)

@@ -57,7 +57,8 @@ class Positions:
 
     def resume(self, start: int) -> None:
         """Begin a connection, on which the server sends everything from `start` on."""
-        latest, end = self._latest, self._last[1]
+        latest = self._latest
+        end = self._last[1]
         comes_again = latest is not None and (latest.lsn >= start if latest.xid else latest.lsn > start)
         self.awaited = latest if comes_again else None
         self.confirmed = max(start, min(self.confirmed, end))  # no transaction proves the idle part behind `end`
@@ -94,7 +95,8 @@ class Positions:
 
     @history.setter
     def history(self, history: History) -> None:
-        self._history, self._place = history, (-1, "")
+        self._history = history
+        self._place = (-1, "")
 
     def is_new(self, position: int, number: int) -> bool:
         """Note a change by the position of its transaction and its place there. Return False if it was here before."""
@@ -124,7 +126,8 @@ class Positions:
 
     def number(self, count: int = 1) -> int:
         """Return the first number for changes that are given to a source. `hold` follows before they can be settled."""
-        number, self._next = self._next, self._next + count
+        number = self._next
+        self._next = self._next + count
         return number
 
     def hold(self) -> int:
@@ -180,5 +183,6 @@ class Positions:
 
     def begun(self) -> float:
         """Return the number behind the last transaction that is partly settled."""
-        position, ends = self._watermark.position, (self._settled, *(number for number, _ in self._ends))
+        position = self._watermark.position
+        ends = (self._settled, *(number for number, _ in self._ends))
         return next((end for end in ends if position <= end and not self._watermark.behind(end - 1)), math.inf)

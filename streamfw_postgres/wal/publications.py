@@ -250,7 +250,9 @@ async def _check_tables(plan: SlotPlan, sql: asyncpg.Connection, found: Review, 
     """Refuse the faults that a change of the publication would cause, and note those that exist already."""
     version = sql.get_server_version().major
     for oid, tree in found.trees.items():
-        source, is_new, entry = found.tables.get(oid), oid not in found.entries, found.entries.get(oid, Entry())
+        source = found.tables.get(oid)
+        is_new = oid not in found.entries
+        entry = found.entries.get(oid, Entry())
         if source is not None and (unseen := await _unseen_rows(sql, tree, found)):
             if is_new:
                 raise BrokerRefused(f"Postgres: {unseen}")
@@ -315,7 +317,8 @@ def _check_theirs(plan: SlotPlan, found: Review, via_root: bool) -> None:
 
 async def _statements(plan: SlotPlan, sql: asyncpg.Connection, found: Review, outdated: bool) -> list[str]:
     """Return the SQL for our publication. `outdated`: its options have to change."""
-    name, entries = quoted(plan.publication), []
+    name = quoted(plan.publication)
+    entries = []
     if not found.tables:  # messages belong to no publication, but the server wants one
         return [f"create publication {name}"]
     for oid, source in found.added.items():
@@ -343,7 +346,8 @@ async def _entry(plan: SlotPlan, sql: asyncpg.Connection, oid: int, source: Wal)
 async def redivide(plan: SlotPlan, sql: asyncpg.Connection) -> list[str]:
     """Give our publication the filter of `plan`, in the open transaction. Return the statements."""
     await sql.execute(_LOCK)
-    name, published = quoted(plan.publication), (await sql.fetch(_PUBLICATION, plan.publication))[0]["operations"]
+    name = quoted(plan.publication)
+    published = (await sql.fetch(_PUBLICATION, plan.publication))[0]["operations"]
     entries = [await _entry(plan, sql, *one) for one in (await subscribed(plan, sql)).items()]
     statements = [f"alter publication {name} set table {', '.join(entries)}"]
     wanted = {*published} - {"truncate"} | {one for source in plan.tables for one in source.published}

@@ -166,7 +166,8 @@ class LogReader:
         record: Continuity,
         tasks: Supervisor,
     ) -> None:
-        self.plan, self.changes = plan, changes
+        self.plan = plan
+        self.changes = changes
         self.error: BrokerError | None = None
         """Why nothing is read now. It ends the sources if it is not transient."""
         self.share = share
@@ -381,7 +382,8 @@ class LogReader:
         try:
             start = await self._comparison.resume(stream)
             self._standby.timeline = self.changes.positions.history.timelines[-1]
-            began_at, losses = self.changes.positions.confirmed, self.changes.losses
+            began_at = self.changes.positions.confirmed
+            losses = self.changes.losses
             await self._start(stream, start)
             self._streams.last_pid = connection.get_server_pid()
             self._read_from(stream)
@@ -466,7 +468,8 @@ class LogReader:
     async def _give_up(self, stream: ReplicationStream) -> None:
         """Leave this shard to another process. Transactions that have begun here are finished first, because a slot
         confirms only whole ones."""
-        deadline, feeds = time.monotonic() + _REST, self.changes.feeds.values()
+        deadline = time.monotonic() + _REST
+        feeds = self.changes.feeds.values()
         async with self.share.moving:
             while self.changes.positions.inside and time.monotonic() < deadline:
                 await self._distribute(stream, needs_room=False)
@@ -533,7 +536,8 @@ class LogReader:
         if not before and not await self._may_pass(stream):
             return
         self.changes.is_under_way = True
-        events, self.monitor.preparing = stream.take(before or 1), time.monotonic()
+        events = stream.take(before or 1)
+        self.monitor.preparing = time.monotonic()
         try:
             count = await self.changes.routes.prepare(events, self._copier.place)
         finally:

@@ -88,7 +88,8 @@ class LogReaders:
     """Opens sources for the changes of tables. `decoders`: those of the handlers, by name and group."""
 
     def __init__(self, host: _Host, database: Database, decoders: Mapping[tuple[str, str], RowDecoder]) -> None:
-        self._host, self._decoders = host, decoders
+        self._host = host
+        self._decoders = decoders
         place = host.settings.log_host
         self._database = database if place is None else database.at(place)
         self._reading: DedicatedConnection | None = None  # to the server whose log is read, if that is a standby
@@ -191,7 +192,8 @@ class LogReaders:
 
     def _check(self, needs: Needs) -> None:
         """Raise `BrokerRefused` if something is missing that a start must not create."""
-        listed, found = "; ".join(needs.statements), needs.publication
+        listed = "; ".join(needs.statements)
+        found = needs.publication
         if needs.ready and found.entries.keys() - found.tables.keys():
             for source in found.added.values():
                 if source.slot is None and source.publication is None and not source.snapshot:
@@ -207,7 +209,8 @@ class LogReaders:
 
     def _reader(self, server: LogServer, needs: Needs, first: str, record: Continuity) -> LogReader:
         """Return a new reader. `first`: the slot of the first shard."""
-        host, plan = self._host, needs.plan
+        host = self._host
+        plan = needs.plan
         copying = self._copying[plan.slot] = host.dedicated("copying tables", _COPYING, session=_TABLES)
         routes = Routes(plan, server.primary, copying, needs.publication, record)
         for text in (*needs.publication.broken, *needs.publication.warnings):

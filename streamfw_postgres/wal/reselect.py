@@ -41,7 +41,9 @@ class Reselector:
     """Completes the changes of one slot. `warn`: logs a text once."""
 
     def __init__(self, role: DedicatedConnection, publication: str, warn: Callable[[str], None]) -> None:
-        self._role, self._publication, self._warn = role, publication, warn
+        self._role = role
+        self._publication = publication
+        self._warn = warn
         self._warned = False
 
     async def complete(self, rows: Sequence[ChangedRow], required: bool) -> None:
@@ -55,7 +57,8 @@ class Reselector:
             if not is_data_error(error.__cause__):  # otherwise an old key does not fit its column's new type
                 if required:
                     raise
-                self._warned, why = True, str(error)
+                self._warned = True
+                why = str(error)
         for row in rows:
             if UNCHANGED in (row.images()[1] or ()):
                 row.operation = "update"  # also if a row filter has made it an insert, which has all values
@@ -73,7 +76,8 @@ class Reselector:
             await asyncio.sleep(_LOOK)
 
     async def _read(self, rows: Sequence[ChangedRow], sql: asyncpg.Connection) -> None:
-        relation, images = rows[0].relation, [row.images()[1] or [] for row in rows]
+        relation = rows[0].relation
+        images = [row.images()[1] or [] for row in rows]
         async with sql.transaction():
             if not await lock(sql, relation.oid):
                 return
@@ -88,7 +92,8 @@ class Reselector:
             keys = [[_text(new[places[column.name]]) for new in images] for column in table.identity]
             found = await sql.fetch(_select_by_keys(table, wanted), len(rows), *keys)
         for number, *texts in found:
-            row, new = rows[number - 1], images[number - 1]
+            row = rows[number - 1]
+            new = images[number - 1]
             for name, text in zip(wanted, texts, strict=True):
                 if new[places[name]] is UNCHANGED:
                     new[places[name]] = None if text is None else text.encode()

@@ -43,7 +43,8 @@ _PATIENCE: Final = 600.0  # seconds for open transactions
 _SLOW: Final = 5.0  # seconds of that until a warning
 _LOOK: Final = 0.1  # seconds between two looks at them
 # Milliseconds that writers may queue behind our lock. Below the usual deadlock_timeout, so that none of them fails.
-_FIRST_TRY, _LONGEST_TRY = 50, 800
+_FIRST_TRY = 50
+_LONGEST_TRY = 800
 _ALONE: Final = "select pg_try_advisory_lock(7377, 22434)"
 _PUBLICATIONS: Final = "select pubname::text from pg_publication where pubname = any($1::text[])"
 _FORGET: Final = "delete from {schema}.shard_handover where slot = any($1::text[])"
@@ -85,11 +86,14 @@ class _Resharding:
     ones."""
 
     def __init__(self, server: LogServer, first: SlotPlan, slots: list[str]) -> None:
-        self._server, self._first, self._slots = server, first, slots
+        self._server = server
+        self._first = first
+        self._slots = slots
         self._steps: list[str] = []
 
     async def run(self) -> list[str]:
-        server, first = self._server, self._first
+        server = self._server
+        first = self._first
         count = await server.primary.run(partial(number_of, first.slot))
         if count is None:
             if first.shards > 1 and await read_slots(server.reader, first.slot):
@@ -119,7 +123,8 @@ class _Resharding:
 
     async def _drop_unused(self, count: int, unread: Sequence[str]) -> None:
         """Drop what earlier runs have left beyond the shards, unless changes wait there."""
-        server, names = self._server, [name for name in self._slots[count:] if name not in unread]
+        server = self._server
+        names = [name for name in self._slots[count:] if name not in unread]
         await server.primary.fetch(placed(_FORGET, server.schema), names)
         for (name,) in await server.primary.fetch(_PUBLICATIONS, names):
             if not await server.primary.run(partial(selects_nothing, name)):
@@ -136,7 +141,8 @@ class _Resharding:
         server = self._server
         found = await needs_of(server, self._plans(count, self._first.shards))
         for needs in found:
-            name, publication = needs.plan.slot, needs.publication
+            name = needs.plan.slot
+            publication = needs.publication
             if needs.plan.is_surplus:
                 if publication.exists or needs.slot is None:
                     raise self._refused(f"a slot or publication {name!r} is used for something else")
@@ -160,11 +166,13 @@ class _Resharding:
 
     async def _copied(self, count: int, sql: asyncpg.Connection) -> list[Wal]:
         """Return the tables that all shards have copied. Raises `BrokerRefused` if a copy is under way."""
-        schema, tables = self._server.schema, list[Wal]()
+        schema = self._server.schema
+        tables = list[Wal]()
         if not await sql.fetchval(USABLE_SQL, schema):
             return tables
         for source in self._first.tables:
-            copies, finished = await sql.fetch(placed(_COPIES, schema), self._slots[:count], source.table), 0
+            copies = await sql.fetch(placed(_COPIES, schema), self._slots[:count], source.table)
+            finished = 0
             for copy in copies:
                 finished += copy["finished"] and copy["origin"] in (None, await _origin(sql, copy["slot"], source))
             if finished == count:
@@ -176,7 +184,8 @@ class _Resharding:
         return tables
 
     async def _switch_between_writers(self, count: int) -> None:
-        deadline, milliseconds = time.monotonic() + _PATIENCE, _FIRST_TRY
+        deadline = time.monotonic() + _PATIENCE
+        milliseconds = _FIRST_TRY
         while True:
             await self._await_writers(deadline)
             try:
@@ -190,7 +199,8 @@ class _Resharding:
 
     async def _await_writers(self, deadline: float) -> None:
         """Wait without a lock for the transactions that write now, so that a long one delays no other writer."""
-        primary, warn_at = self._server.primary, time.monotonic() + _SLOW
+        primary = self._server.primary
+        warn_at = time.monotonic() + _SLOW
         tables = await primary.run(partial(subscribed, self._first))
 
         async def writers() -> set[tuple[str, int]]:
@@ -208,7 +218,9 @@ class _Resharding:
 
     async def _switch(self, count: int, milliseconds: int, sql: asyncpg.Connection) -> list[str]:
         """Make the change, in the open transaction. Return the SQL for the publications."""
-        first, schema, statements = self._first, self._server.schema, []
+        first = self._first
+        schema = self._server.schema
+        statements = []
         tables = ", ".join(".".join(map(quoted, source.place)) for source in first.tables)
         # Writers pass this lock. Waiting for it makes autovacuum give way.
         await sql.execute(f"lock table {tables} in share update exclusive mode")

@@ -44,7 +44,10 @@ class Routes:
     def __init__(
         self, plan: SlotPlan, role: DedicatedConnection, rows: DedicatedConnection, found: Review, record: Continuity
     ) -> None:
-        self._plan, self._role, self._found, self._record = plan, role, found, record
+        self._plan = plan
+        self._role = role
+        self._found = found
+        self._record = record
         self.sources: dict[tuple[str, str], Feed] = {}
         """The latest feed of each source, also after it was closed."""
         self._columns = Columns(role, plan.publication, self.warn)
@@ -127,7 +130,9 @@ class Routes:
         if len(self.feeds) > len(self._latest):  # the server describes a table again after each truncation or analyze
             self.feeds = {one: self.feeds[one] for one in self._latest.values()}
             self._plain.intersection_update(self.feeds)
-        plain, count, room = self._plain, len(events), self._together
+        plain = self._plain
+        count = len(events)
+        room = self._together
         lacking: dict[Relation, tuple[list[ChangedRow], bool]] = {}
         for event in events:
             if type(event) is ChangedRow:
@@ -167,7 +172,8 @@ class Routes:
 
     async def _add(self, row: ChangedRow) -> None:
         """Route the description of a table, at its first change."""
-        relation, partition = row.relation, self._described
+        relation = row.relation
+        partition = self._described
         if partition is not None and partition is not relation and row.operation != "truncate":
             # The server describes a partition right after its table.
             keys = self._partial.setdefault(relation.oid, {})
@@ -217,7 +223,8 @@ class Routes:
         """Return the source of a table that had another name. Raises `BrokerRefused` if another process may want it."""
         if self._found.skips_others(self._plan) and await self._role.run(partial(self._is_other, relation.oid)):
             return None  # without a review, which reads all tables of the publication
-        found, plan = await self.review(), self._plan
+        found = await self.review()
+        plan = self._plan
         holders = [oid for oid, tree in found.trees.items() if any(one.oid == relation.oid for one in tree)]
         for oid in holders:
             if oid in found.tables:

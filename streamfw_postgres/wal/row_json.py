@@ -62,7 +62,8 @@ class RowJson:
     """Writes the rows of one table, and their keys."""
 
     def __init__(self, columns: Sequence[JsonColumn], key: Sequence[JsonColumn]) -> None:
-        self.columns, self.key = columns, key
+        self.columns = columns
+        self.key = key
 
     @classmethod
     def plain(cls, relation: Relation) -> RowJson:

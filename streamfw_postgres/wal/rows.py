@@ -30,7 +30,9 @@ __all__ = ["PerRelation", "RowDecoder", "as_json", "key_of"]
 
 log = logging.getLogger("streamfw.postgres")
 _LENGTH: Final = struct.Struct("!i").unpack_from
-_TEXT, _NULL, _NEW = 116, 110, 78
+_TEXT = 116
+_NULL = 110
+_NEW = 78
 _MOST: Final = 100
 T = TypeVar("T")
 
@@ -82,7 +84,8 @@ class RowDecoder:
     """Decodes the changes of one subscriber as `annotation`. Also takes JSON, as tests publish it."""
 
     def __init__(self, annotation: Any) -> None:
-        self._annotation, self._row = annotation, RowType(annotation)
+        self._annotation = annotation
+        self._row = RowType(annotation)
         self.takes_change = self._row.in_change
         self._readers = PerRelation(lambda relation: reader_of(relation, self._row))
         self._columns = PerRelation(self._converters)

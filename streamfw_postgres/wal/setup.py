@@ -160,8 +160,11 @@ async def _needs_of(server: LogServer, plan: SlotPlan, reserved: int) -> Needs:
 async def create(server: LogServer, needs: Needs) -> Continuity:
     """Create what is missing, and warn of changes that were missed. Another process may do the same at this moment.
     Return the slot's record. Raises `BrokerError`."""
-    plan, before, ready = needs.plan, needs.publication, needs.ready
-    record, told = Continuity(server, plan), False
+    plan = needs.plan
+    before = needs.publication
+    ready = needs.ready
+    record = Continuity(server, plan)
+    told = False
     if before.missing:
         if ready and before.exists:
             await record.check_upgrade(before.added.values())
@@ -180,7 +183,9 @@ async def create(server: LogServer, needs: Needs) -> Continuity:
             if not isinstance(error.__cause__, _CREATED_MEANWHILE):
                 raise
             return record
-        ready, told = True, _COPY_SLOT in needs.slot  # a copy of a sibling's slot has missed nothing
+        # A copy of a sibling's slot has missed nothing.
+        ready = True
+        told = _COPY_SLOT in needs.slot
         if before.ours and not before.fresh and plan.publication == plan.slot:
             told = True
             record.gaps.note(

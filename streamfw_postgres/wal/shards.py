@@ -93,8 +93,10 @@ class Share:
     it when the process is suspended. `name`: the same in all processes. `count`: of shards."""
 
     def __init__(self, role: DedicatedConnection, name: str, count: int) -> None:
-        self.role, self._count = role, count
-        self.name, self._lock = name, _number(name)
+        self.role = role
+        self._count = count
+        self.name = name
+        self._lock = _number(name)
         self._owned: dict[int, int] = {}  # the shards with an exclusive lock, and the session that has it
         self._unsure: set[int] = set()  # the shards that the session may have locked, besides those
         self._locking: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # one call at a time for each shard

@@ -54,7 +54,8 @@ class SlotRecords:
     """Reads and writes the table. `role`: a connection to the primary."""
 
     def __init__(self, role: DedicatedConnection, schema: str) -> None:
-        self._role, self._schema = role, schema
+        self._role = role
+        self._schema = schema
         self._readable = self._warned = False
 
     async def read(self, slot: str | None = None) -> list[SlotRecord]:

@@ -81,7 +81,9 @@ class WalSource(Source, Followable):
         closed: Callable[[WalSource], Awaitable[None]],
         max_body: int,
     ) -> None:
-        self.subscription, self.readers, self._on_close = subscription, readers, closed
+        self.subscription = subscription
+        self.readers = readers
+        self._on_close = closed
         self._wal = cast(LogSource, subscription.source)
         self._queue: deque[WalDelivery] = deque()
         self._arrived = asyncio.Event()
@@ -93,7 +95,9 @@ class WalSource(Source, Followable):
         self._marks: dict[int, Callable[[], Awaitable[bool]]] = {}  # by number. A fan-out has one shard
         self._turn = 0
         self._due = 0  # changes in the queue that have waited for `_HEAD_START`
-        self._busy_since, self._finished = 0.0, 0  # the end of the last idle time, and the changes settled since
+        # The end of the last idle time, and the changes settled since.
+        self._busy_since = 0.0
+        self._finished = 0
         self._oldest: tuple[WalDelivery | None, float] = None, 0.0  # the first unsettled change, and since when it is
         self._ends: list[float] | None = None  # per shard, the number before which a drain finishes the changes
 
@@ -147,7 +151,8 @@ class WalSource(Source, Followable):
         """Remove and return the changes that overtake no other one. The pump keeps only the order within each lane, so
         a truncate or a change of a row's key waits here. Other keys pass the latter while the pump has waiting
         changes, because that may take long."""
-        pump, queue = self.subscription.pump, self._queue
+        pump = self.subscription.pump
+        queue = self._queue
         self._crossing[:] = filter(self._is_open, self._crossing)
         selection = _Selection(self.feeds, self._crossing)
         taken = selection.taken
@@ -279,7 +284,8 @@ class WalSource(Source, Followable):
         if self._queue:
             self._arrived.set()  # its first change may have waited for these
         elif self._oldest[0] is None:
-            self._busy_since, self._finished = 0.0, 0
+            self._busy_since = 0.0
+            self._finished = 0
         return errors
 
     async def stop(self) -> None:

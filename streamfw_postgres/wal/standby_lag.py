@@ -83,7 +83,9 @@ class StandbyLag:
     def __init__(
         self, server: LogServer, plan: SlotPlan, gaps: Gaps, read_timeline: Callable[[], Awaitable[int]]
     ) -> None:
-        self._server, self._gaps, self._read_timeline = server, gaps, read_timeline
+        self._server = server
+        self._gaps = gaps
+        self._read_timeline = read_timeline
         self.timeline = 0
         """The last known timeline of that server."""
         self._only_tables = len(plan.tables) == len(plan.sources)
@@ -104,7 +106,8 @@ class StandbyLag:
         taken_at = time.monotonic()
         (facts,) = await fetch_facts(self._server.primary, _SAMPLE, tables)
         if facts[0] is None:  # the server does not tell its position
-            self._waiting, self.committed = None, 0
+            self._waiting = None
+            self.committed = 0
             return
         now = _Sample(taken_at, *facts)
         other_log = await self._other_log() if self._server.is_standby else None
@@ -114,7 +117,8 @@ class StandbyLag:
             if sample is None:
                 continue
             if (obstacle := other_log or await self._obstacle_for(sample)) is None:
-                self._reached, self._waiting = sample, None
+                self._reached = sample
+                self._waiting = None
                 break
             self._obstacle = obstacle
         self._previous = now

@@ -39,7 +39,9 @@ _LINGER: Final = 0.001  # seconds
 _LEISURE: Final = 0.2  # the same, while other processes handle the changes
 _LITTLE: Final = 2048  # bytes of a read that has surely emptied the socket
 _AROUND: Final = 1024  # bytes that an event counts beside its message, which bounds the objects of small rows
-_FULL, _RESTING = 1, 2  # reasons to pause
+# Reasons to pause.
+_FULL = 1
+_RESTING = 2
 _CLOSING: Final = 2.0  # seconds
 _SHUTDOWN: Final = 5  # requests for an answer, one right after another. Usually there is one in half a minute
 
@@ -63,7 +65,8 @@ class ReplicationStream(asyncio.Protocol):
         self.was_silent = False
         self.leisurely = False
         """Whether to pause longer when everything is read."""
-        self._limit, self._timeout = limit, timeout
+        self._limit = limit
+        self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._decoder = Decoder()
         self._rest = bytearray()  # the beginning of a message
@@ -81,7 +84,8 @@ class ReplicationStream(asyncio.Protocol):
         self._gone: asyncio.Future[None] = self._loop.create_future()
         self._connection = connection
         inside: Any = connection  # these two attributes are private, and a test checks that they exist
-        self._asyncpg, self._transport = inside._protocol, inside._transport
+        self._asyncpg = inside._protocol
+        self._transport = inside._transport
         # Event loops only use the new protocol after reading was paused.
         self._transport.pause_reading()
         self._transport.set_protocol(self)
@@ -92,7 +96,8 @@ class ReplicationStream(asyncio.Protocol):
         has the server's error as its cause. The connection can be used again then."""
         if self.error is not None:
             raise self.error
-        self._rows, self._answer = [], self._loop.create_future()
+        self._rows = []
+        self._answer = self._loop.create_future()
         self._send(b"Q", f"{text}\0".encode())
         try:
             async with asyncio.timeout(self._timeout):
@@ -113,7 +118,8 @@ class ReplicationStream(asyncio.Protocol):
         """Start streaming. The server sends everything behind the last confirmed position. `confirmed`: that
         position. Raises what `command` raises."""
         given = ", ".join(f"\"{name}\" '{_quoted(value)}'" for name, value in options.items())
-        self._confirmed, self.told_at = confirmed, time.monotonic()
+        self._confirmed = confirmed
+        self.told_at = time.monotonic()
         began = self._loop.time()
         await self.command(f'START_REPLICATION SLOT "{slot}" LOGICAL 0/0 ({given})')
         self._timer = self._loop.call_at(began + self._timeout / 3, self._tick)
@@ -147,7 +153,8 @@ class ReplicationStream(asyncio.Protocol):
 
     def put_back(self, events: list[Event]) -> None:
         """Return the last events that were taken."""
-        self.events[:0], self._sizes[:0] = events, [0] * len(events)
+        self.events[:0] = events
+        self._sizes[:0] = [0] * len(events)
         self._bytes += _AROUND * len(events)
 
     # -- sending
@@ -159,7 +166,8 @@ class ReplicationStream(asyncio.Protocol):
     def _tell(self, ask: bool = False) -> None:
         """Tell the server what is confirmed. `ask`: it has to answer."""
         told_at = time.monotonic()
-        self._longest_silence, self.told_at = max(self._longest_silence, told_at - self.told_at), told_at
+        self._longest_silence = max(self._longest_silence, told_at - self.told_at)
+        self.told_at = told_at
         now = time.time_ns() // 1000 - _EPOCH
         self._send(b"d", _STATUS(b"r", self._confirmed, self._confirmed, self._confirmed, now, ask))
 
@@ -186,7 +194,9 @@ class ReplicationStream(asyncio.Protocol):
             if len(self._rest) < self._wanted:
                 return  # a row may have a gigabyte, which must not be copied for each of its parts
             data = bytes(self._rest)
-        at, end, self._wanted = 0, len(data), 5
+        at = 0
+        end = len(data)
+        self._wanted = 5
         try:
             while end - at >= 5:
                 after = at + 1 + _INT(data, at + 1)[0]
@@ -271,7 +281,8 @@ class ReplicationStream(asyncio.Protocol):
         self._paused |= reason
 
     def _resume(self, reason: int) -> None:
-        was, self._paused = self._paused, self._paused & ~reason
+        was = self._paused
+        self._paused = self._paused & ~reason
         if was and not self._paused and not self._transport.is_closing():
             self._transport.resume_reading()
 
@@ -328,7 +339,8 @@ def _quoted(value: str) -> str:
 
 def _texts(content: bytes) -> list[str | None]:
     """Return the columns of a DataRow message."""
-    (count,), at = struct.unpack_from("!h", content), 2
+    (count,) = struct.unpack_from("!h", content)
+    at = 2
     found: list[str | None] = []
     for _ in range(count):
         (length,) = _INT(content, at)

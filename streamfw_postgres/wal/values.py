@@ -245,7 +245,8 @@ _BUILT_IN: Final[tuple[tuple[int, int, ColumnType], ...]] = (
 def _array_of(element: ColumnType) -> ColumnType:
     """Return the type of arrays of an element type. They become lists, nested for each dimension."""
     mark = element.delimiter
-    exact, plain = partial(_array, element.exact, mark), partial(_array, element.plain, mark)
+    exact = partial(_array, element.exact, mark)
+    plain = partial(_array, element.plain, mark)
     return ColumnType(list, exact, plain, array_json(element.json, mark), element, mark)
 
 

@@ -133,7 +133,8 @@ class Table:
         tags = sorted(self._channel.out)
         if not tags or self._channel.is_closed:
             return
-        alone, expected = True, await self.waiting()
+        alone = True
+        expected = await self.waiting()
         for begin in range(0, len(tags), _IN_ORDER):
             group = tags[begin : begin + _IN_ORDER]
             await self._channel.basic_nack(group[-1], multiple=True, requeue=True)
@@ -247,7 +248,9 @@ class RabbitDeadLetters(DeadLetters):
     def __init__(
         self, supervisor: ConnectionSupervisor, publishing: RabbitPublisher, name: str, is_closed: Callable[[], bool]
     ) -> None:
-        self._supervisor, self._publishing, self._name = supervisor, publishing, name
+        self._supervisor = supervisor
+        self._publishing = publishing
+        self._name = name
         self._is_closed = is_closed
         self._clashes: dict[str, bool] = {}
 
@@ -348,7 +351,8 @@ def _origins(one: Taken) -> list[str]:
     """Return the queues that a letter may come from: that of a group, a `RabbitQueue`, or the one from which the server
     has moved it."""
     headers = visible_headers(one.properties)
-    origin, group = headers.get(ORIGIN), headers.get(ORIGIN_GROUP)
+    origin = headers.get(ORIGIN)
+    group = headers.get(ORIGIN_GROUP)
     found = [group_queue(origin, group), origin] if origin and group else []
     put_aside = put_aside_by(one.properties.headers)
     return found if put_aside is None else [*found, put_aside[0]]

@@ -15,7 +15,8 @@ __all__ = ["connect"]
 
 async def connect(options: ConnectionOptions) -> aio_pika.Connection:
     """Connect to the first host that accepts us. Raises the `BrokerError` of the last one."""
-    password, tls = await options.current_password(), options.current_tls()
+    password = await options.current_password()
+    tls = options.current_tls()
     failures: list[BrokerError] = []
     for host, port in best_first(options.hosts):
         url = options.url(host, port, password).update_query(name=options.name)

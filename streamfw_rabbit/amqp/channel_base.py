@@ -315,7 +315,8 @@ class BaseChannel(ABC):
             return
         self.closed = closed
         self._when_closed.set_result(None)
-        pending, self._pending = self._pending, {}
+        pending = self._pending
+        self._pending = {}
         self._returned.clear()
         self.unconfirmed_bytes = 0
         for receipts, place, _ in pending.values():

@@ -79,7 +79,8 @@ async def connect(
     options: ConnectionOptions, where: tuple[str, int], number: int, fast: bool, owner: Supervisor
 ) -> ServerConnection:
     """Connect to one host. A secret that changes is renewed until the connection ends. Raises a `BrokerError`."""
-    password, tls = await options.current_password(), options.current_tls()
+    password = await options.current_password()
+    tls = options.current_tls()
     host, port = where
     place = f"{host}:{port}"
     factory = FastSocketFactory() if fast else SocketFactory()

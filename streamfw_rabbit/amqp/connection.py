@@ -98,7 +98,8 @@ class ServerConnection(ABC):
         heartbeat: float,
         owner: Supervisor | None = None,
     ) -> None:
-        protocol, writer = factory.protocol, factory.writer
+        protocol = factory.protocol
+        writer = factory.writer
         assert protocol is not None
         assert writer is not None
         self.number = number

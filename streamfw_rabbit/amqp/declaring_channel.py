@@ -69,7 +69,9 @@ class DeclaringChannel(aiormq.Channel):
     async def _get_many(self, queue: str, count: int) -> list[DeliveredMessage]:
         async with self.lock:
             # A future of aiormq, which ends with the channel.
-            self._came, self._missing, self._all = [], count, self.create_future()
+            self._came = []
+            self._missing = count
+            self._all = self.create_future()
             gets = [commands.Basic.Get(queue=queue)] * count
             await self.write_queue.put(ChannelFrame.marshall(channel_number=self.number, frames=gets))
             await self._all

@@ -133,7 +133,8 @@ class FastConnection(ServerConnection):
 
     def __init__(self, connection: aiormq.Connection, factory: SocketFactory, **options: Any) -> None:
         super().__init__(connection, factory, **options)
-        protocol, writer = self._protocol, self.writer
+        protocol = self._protocol
+        writer = self.writer
         assert isinstance(protocol, _FastProtocol)
         assert isinstance(writer, _FastWriter)
         self.answered: set[FastChannel] = set()
@@ -161,13 +162,15 @@ class FastConnection(ServerConnection):
     def was_read(self, parser: _wire.Parser) -> None:
         """Called after a read was parsed."""
         if parser.touched:
-            touched, parser.touched = parser.touched, []
+            touched = parser.touched
+            parser.touched = []
             for sink in touched:
                 channel = self.channels.get(sink.number)
                 if isinstance(channel, FastChannel):
                     channel.arrived()
         if self.answered:
-            answered, self.answered = self.answered, set()
+            answered = self.answered
+            self.answered = set()
             for channel in answered:
                 told(channel.on_answers)
         if parser.damage and self.closed is None:
@@ -213,7 +216,8 @@ class FastConnection(ServerConnection):
         self._scheduled = False
         if not self._out:
             return
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         if self.closed is None:
             asyncio.StreamWriter.write(self.writer, out[0] if len(out) == 1 else b"".join(out))
             for channel in self._writing:

@@ -38,7 +38,8 @@ __all__ = [
 HEARTBEAT: Final = b"\x08\0\0\0\0\0\0\xce"
 
 CONNECTION_CLOSE, CONNECTION_CLOSE_OK, BLOCKED, UNBLOCKED = (bytes((0, 10, 0, n)) for n in (50, 51, 60, 61))
-CHANNEL_CLOSE, CHANNEL_CLOSE_OK = bytes((0, 20, 0, 40)), bytes((0, 20, 0, 41))
+CHANNEL_CLOSE = bytes((0, 20, 0, 40))
+CHANNEL_CLOSE_OK = bytes((0, 20, 0, 41))
 CANCEL, RETURN, DELIVER, ACK, NACK = (bytes((0, 60, 0, n)) for n in (30, 50, 60, 80, 120))
 
 _FRAME: Final = struct.Struct(">BHI")
@@ -54,7 +55,8 @@ _tag_at = _TAG.unpack_from
 
 def methods(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the channel and method of each whole method frame. `data` begins with a frame."""
-    at, end = 0, len(data)
+    at = 0
+    end = len(data)
     while end - at >= OVERHEAD:
         kind, channel, size = _frame_at(data, at)
         if kind == 1:
@@ -199,7 +201,8 @@ class Parser:
             return b""
 
     def _parsed(self, data: bytes) -> bytes:
-        at, end = 0, len(data)
+        at = 0
+        end = len(data)
         sinks = self.sinks
         others: list[bytes] = []
         while end - at >= OVERHEAD:
@@ -281,8 +284,10 @@ class Parser:
 
     def _complete(self, sink: Sink) -> None:
         body = sink.parts[0] if len(sink.parts) == 1 else b"".join(sink.parts)
-        method, sink.method = sink.method, b""
-        want, sink.want = sink.want, b""
+        method = sink.method
+        sink.method = b""
+        want = sink.want
+        sink.want = b""
         sink.parts = []
         if want == DELIVER:
             if not sink.inbox:

@@ -80,7 +80,8 @@ def publish_frames(
     """Return the frames of a message. Raises `ValueError` for names, and `DoesNotFit` for properties, that are too
     long."""
     method = _publish_method(channel, exchange, routing_key, mandatory)
-    size, room = len(body), frame_max - OVERHEAD
+    size = len(body)
+    room = frame_max - OVERHEAD
     if not fits(properties, frame_max):
         raise DoesNotFit(len(properties), room - _FIXED)
     head = method + _CONTENT.pack(2, channel, 12 + len(properties), 60, 0, size) + properties
@@ -109,7 +110,8 @@ def plain_frames(
 ) -> bytes:
     """Return the same as `publish_frames` for a mandatory, persistent message that has only an id and a time (seconds
     since 1970, not negative). Most messages are of this kind."""
-    encoded, size = identity.encode(), len(body)
+    encoded = identity.encode()
+    size = len(body)
     length = len(encoded)
     if not 0 < length < 256 or not 0 < size <= frame_max - OVERHEAD:
         properties = Properties(delivery_mode=2, message_id=identity, timestamp=stamp)

@@ -31,10 +31,21 @@ from .supervisor import ConnectionSupervisor
 __all__ = ["IdleConsumers", "idle_consumers"]
 
 # Descriptors of AMQP 1.0, from its parts 2.7, 2.8, 3.5 and 5.3.
-_OPEN, _BEGIN, _ATTACH, _CLOSE, _SOURCE, _TARGET = 0x10, 0x11, 0x12, 0x18, 0x28, 0x29
-_ERROR, _MECHANISMS, _SASL_INIT, _OUTCOME = 0x1D, 0x40, 0x41, 0x44
-_NULL, _TRUE = b"\x40", b"\x41"
-_BINARY, _STRING, _SYMBOL = 0xB0, 0xB1, 0xB3
+_OPEN = 0x10
+_BEGIN = 0x11
+_ATTACH = 0x12
+_CLOSE = 0x18
+_SOURCE = 0x28
+_TARGET = 0x29
+_ERROR = 0x1D
+_MECHANISMS = 0x40
+_SASL_INIT = 0x41
+_OUTCOME = 0x44
+_NULL = b"\x40"
+_TRUE = b"\x41"
+_BINARY = 0xB0
+_STRING = 0xB1
+_SYMBOL = 0xB3
 _WIDTHS: Final = {0xA1: 1, 0xA3: 1, _STRING: 4, _SYMBOL: 4}  # the bytes in the length of each kind of text
 _FRAME_MAX: Final = 65_536
 # The server ignores a credit that is not encoded in 64 bits, and pamqp chooses the size by the value.
@@ -103,7 +114,8 @@ class _Consumers:
 class _Links:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tasks: Supervisor) -> None:
         keep_alive(writer.transport)
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._tasks = tasks
         self._count = 0
         self._next = self._tasks.spawn("reading for idle consumers", self._read())
@@ -126,7 +138,8 @@ class _Links:
             self._send(_list(_BEGIN, _NULL, _uint(0), _uint(1), _uint(1)), session)
             await self._expect(_BEGIN)
         address = f"/queues/{quote(queue, safe='')}"
-        name, source = _text(f"streamfw-keeps-{self._count}"), _list(_SOURCE, _text(address))
+        name = _text(f"streamfw-keeps-{self._count}")
+        source = _list(_SOURCE, _text(address))
         self._send(_list(_ATTACH, name, _uint(handle), _TRUE, _NULL, _NULL, source, _list(_TARGET)), session)
         if address.encode() not in await self._expect(_ATTACH):  # a refusal has no source, and its reason follows
             raise _error(await self._next)

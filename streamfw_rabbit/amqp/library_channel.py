@@ -117,7 +117,10 @@ class _Frames(asyncio.Queue[Any]):
             self._complete(self._parts[0] if len(self._parts) == 1 else b"".join(self._parts))
 
     def _complete(self, body: bytes) -> None:
-        frame, header, self._want, self._header = self._want, self._header, None, None
+        frame = self._want
+        header = self._header
+        self._want = None
+        self._header = None
         assert header is not None
         if isinstance(frame, commands.Basic.Deliver):
             self._channel.was_delivered(LibraryDelivery(frame.delivery_tag or 0, frame, header, body))
@@ -151,7 +154,8 @@ class LibraryChannel(BaseChannel):
         return self._inbox
 
     def take(self) -> list[RawDelivery]:
-        taken, self._inbox = self._inbox, []
+        taken = self._inbox
+        self._inbox = []
         return taken
 
     # Reading

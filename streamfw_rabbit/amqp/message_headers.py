@@ -194,10 +194,12 @@ def with_expiration(properties: Properties, in_stream: bool = False) -> dict[str
     It counts from the timestamp. A queue delivers no expired message (https://www.rabbitmq.com/docs/ttl), so it counts
     from now if the timestamp is missing or contradicts that. 0 means "deliver at once", and gets a second.
     """
-    table, milliseconds = properties.headers, properties.expiration or ""
+    table = properties.headers
+    milliseconds = properties.expiration or ""
     if EXPIRES in table or not milliseconds.isdecimal():
         return table
-    now, seconds = time.time(), int(milliseconds) / 1000 or 1.0
+    now = time.time()
+    seconds = int(milliseconds) / 1000 or 1.0
     due = (properties.timestamp or 0) + 1  # it was rounded down
     table = {**table, EXPIRES: str(seconds)}
     if not in_stream:
@@ -257,7 +259,8 @@ def put_aside_by(table: Mapping[str, FieldValue]) -> tuple[str, str] | None:
     latest = deaths[0] if isinstance(deaths, list) and deaths else None
     if not isinstance(latest, dict):
         return None
-    queue, why = latest.get("queue"), latest.get("reason")
+    queue = latest.get("queue")
+    why = latest.get("reason")
     return (queue, why) if isinstance(queue, str) and isinstance(why, str) else None
 
 
@@ -314,7 +317,8 @@ def first_route(table: Mapping[str, FieldValue]) -> dict[str, FieldValue]:
     latest = deaths[0] if isinstance(deaths, list) and deaths else None
     if FROM in table or not isinstance(latest, dict):
         return {}
-    exchange, keys = latest.get("exchange"), latest.get("routing-keys")
+    exchange = latest.get("exchange")
+    keys = latest.get("routing-keys")
     return {FROM: [exchange, keys[0]]} if isinstance(keys, list) and keys else {}
 
 

@@ -194,7 +194,8 @@ class ConnectionSupervisor:
         takes a few seconds at most."""
         self._closed = True
         await self._connecting.close()
-        connection, self._current = self._current, None
+        connection = self._current
+        self._current = None
         if connection is not None:
             self._dispose(connection)
         await self._disposing.wait()
@@ -323,6 +324,7 @@ class ConnectionSupervisor:
             told(listener, connection, closed)
 
     def _wake(self) -> None:
-        changed, self._changed = self._changed, None
+        changed = self._changed
+        self._changed = None
         if changed is not None and not changed.done():
             changed.set_result(None)

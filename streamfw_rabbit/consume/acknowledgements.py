@@ -73,7 +73,8 @@ class DeliveryTags:
         return True
 
     def _absorb(self) -> None:
-        done, tag = self._done, self._ready + 1
+        done = self._done
+        tag = self._ready + 1
         while tag in done:
             done.remove(tag)
             tag += 1
@@ -94,7 +95,8 @@ class DeliveryTags:
 
     def frames(self, step_over: bool = False) -> Frames:
         """Return what to acknowledge now. `step_over`: include tags behind the gap."""
-        closed, self._closed = self._closed, []
+        closed = self._closed
+        self._closed = []
         run = range(self._told + 1, self._ready + 1)
         self._told = self._ready
         if run and not self._open:

@@ -76,8 +76,12 @@ class Congestion:
         give_back: Callable[[UnsettledDeliveries], Awaitable[None]],
         wake: Callable[[], None],
     ) -> None:
-        self._subscription, self._plan, self._window, self._supervisor = subscription, plan, window, supervisor
-        self._give_back, self._wake = give_back, wake
+        self._subscription = subscription
+        self._plan = plan
+        self._window = window
+        self._supervisor = supervisor
+        self._give_back = give_back
+        self._wake = wake
         self._retries = retries
         # A consumer with a priority would become active before the standbys have read the note.
         self._notebook = notebook if window.renews and not plan.source.consumer_priority else None
@@ -98,7 +102,8 @@ class Congestion:
 
     def end(self) -> None:
         """Stop watching."""
-        self.watching, self.wider = False, 0
+        self.watching = False
+        self.wider = 0
         self.must_leave = False
         self._silent_looks = 0
         self._passed_over = 0
@@ -107,9 +112,12 @@ class Congestion:
             self._task.cancel()
 
     async def _watch(self, held: UnsettledDeliveries) -> Pause:
-        pump, window = self._subscription.pump, self._window
+        pump = self._subscription.pump
+        window = self._window
         arrived = deque([held.last_tag()], maxlen=2)
-        size, full = window.size, 0  # the number of looks that have found it full at this size
+        # The number of looks that have found it full at this size.
+        size = window.size
+        full = 0
         while True:
             await asyncio.sleep(_TICK)
             waiting, most = pump.held
@@ -165,8 +173,10 @@ class Congestion:
 
     async def _share(self, held: UnsettledDeliveries, waiting: int, old: int) -> None:
         """Make room beside waiting messages, and give back what is stuck. `old`: the last tag that is here too long."""
-        consumer, subscription = held.consumer, self._subscription
-        size, running = subscription.batch or 1, len(subscription.pump.at_work())
+        consumer = held.consumer
+        subscription = self._subscription
+        size = subscription.batch or 1
+        running = len(subscription.pump.at_work())
         unbegun = held.open - running - waiting
         occupied = running > (subscription.workers - 1) * size or unbegun > subscription.workers * size
         occupied |= subscription.pump.template_is_occupied
@@ -240,7 +250,8 @@ class Congestion:
 
     async def agree(self, possible: bool) -> bool:
         """Store the larger prefetch if a new channel is `possible` now. Return whether to open it."""
-        wider, self.wider = self.wider, 0
+        wider = self.wider
+        self.wider = 0
         if possible and wider and self._notebook is not None:
             self._notebook.put(_PREFETCH, Note(wider, pause=math.inf))
             if await self._notebook.store():
@@ -269,7 +280,8 @@ class Congestion:
 
     async def read_agreement(self) -> None:
         """Before a channel is opened, find the largest prefetch of all consumers, and store ours if it is that one."""
-        window, notebook = self._window, self._notebook
+        window = self._window
+        notebook = self._notebook
         if notebook is None:
             return
         notes = await notebook.read()

@@ -120,7 +120,9 @@ class Window:
         self._max_bytes = subscription.max_bytes
         self._average = 0.0
         self._pace = 0.0  # messages settled per second
-        self._settled, self._since = 0, 0.0  # start of the current measurement
+        # Start of the current measurement.
+        self._settled = 0
+        self._since = 0.0
         self._rests_until = float("-inf")
         self.waiting = 0
         """How many messages wait in the process for a retry or a limit."""
@@ -184,10 +186,12 @@ class Window:
     def _measure(self, settled: int, now: float) -> None:
         count = settled - self._settled
         if count < 0 or not self._since:  # a new channel
-            self._settled, self._since = settled, now
+            self._settled = settled
+            self._since = now
         elif count >= max(self.size, _SAMPLE):
             self._pace = count / max(now - self._since, 1e-6)
-            self._settled, self._since = settled, now
+            self._settled = settled
+            self._since = now
 
     def rest(self, now: float) -> None:
         """Note that the prefetch could not be changed now."""
@@ -197,8 +201,10 @@ class Window:
         """Note that messages have waited for too long. If the prefetch can be changed, it drops to the minimum and
         grows again with the pace."""
         if self.changes:
-            self.fixed, self.size = False, self._least
-            self._pace, self._since = 0.0, 0.0
+            self.fixed = False
+            self.size = self._least
+            self._pace = 0.0
+            self._since = 0.0
 
 
 class Consumer:
@@ -222,8 +228,12 @@ class Consumer:
         go_on: Callable[[], None],
         lifts_timeout: bool,
     ) -> None:
-        self._channel, self._plan, self._window = channel, plan, window
-        self._last, self._untold, self._go_on = last, untold, go_on
+        self._channel = channel
+        self._plan = plan
+        self._window = window
+        self._last = last
+        self._untold = untold
+        self._go_on = go_on
         self._version = server_version
         self._lifts_timeout = lifts_timeout
         self._tag = ""
@@ -345,7 +355,8 @@ class Consumer:
         await then()
 
     async def _end(self) -> None:
-        tag, self._tag = self._tag, ""
+        tag = self._tag
+        self._tag = ""
         if tag:
             await self._channel.cancel(tag)
 

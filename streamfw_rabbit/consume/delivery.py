@@ -125,7 +125,8 @@ def maker_of(
         except ValueError as error:  # the sender's mistake; the message can still be handled
             properties = Properties()
             headers = malformed(error)
-        key, attempt = None, 1
+        key = None
+        attempt = 1
         if table:
             key = key_of(table)
             if ATTEMPT in table:

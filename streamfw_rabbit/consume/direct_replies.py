@@ -37,7 +37,9 @@ class ReplySource(Source):
         publishing: RabbitPublisher,
         closed: Callable[[], bool],
     ) -> None:
-        self._address, self._supervisor, self._publishing = address, supervisor, publishing
+        self._address = address
+        self._supervisor = supervisor
+        self._publishing = publishing
         self._connection_closed = closed
         self._confirm_channel = ConfirmChannel(supervisor, settings, opened=self._consume, ended=self._ended)
         self._make = maker_of(address, None, REPLY_TO, "header", None)

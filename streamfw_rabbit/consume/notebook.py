@@ -99,8 +99,10 @@ class Notebook:
         self, ladder: Ladder, supervisor: ConnectionSupervisor, publishing: RabbitPublisher, read_only: bool = False
     ) -> None:
         self._read_only = read_only
-        self._queue, self._lock = ladder.notes, ladder.notes_lock
-        self._supervisor, self._publishing = supervisor, publishing
+        self._queue = ladder.notes
+        self._lock = ladder.notes_lock
+        self._supervisor = supervisor
+        self._publishing = publishing
         self._trouble = Trouble(log, f"storing pauses and attempts in queue {self._queue!r}")
         self._unwritten: dict[str, Note] = {}
         self._sending: dict[str, Note] = {}
@@ -167,7 +169,8 @@ class Notebook:
         async with self._writing:
             if not self._unwritten:
                 return True
-            self._sending, self._unwritten = self._unwritten, {}
+            self._sending = self._unwritten
+            self._unwritten = {}
             try:
                 await self._send(self._sending)
             except Exception as error:

@@ -53,7 +53,8 @@ class Parking:
     def look(self, late: bool, last: int) -> None:
         """Park the deliveries while one of them is `late`. `last`: the last received tag."""
         changed = not self._late or last > self._parked
-        self._late, self._parked = late, last
+        self._late = late
+        self._parked = last
         if late and changed:
             self.acknowledge([])
 
@@ -68,8 +69,11 @@ class Parking:
     async def _send(self) -> None:
         with suppress(BrokerError):  # the source hears of a closed channel by itself
             while self._due:
-                frames, self._frames, self._due = self._frames, [], False
-                rejected, self._rejected = self._rejected, []
+                frames = self._frames
+                self._frames = []
+                self._due = False
+                rejected = self._rejected
+                self._rejected = []
                 await self._channel.commit(frames, park=self._late, rejected=rejected)
                 if self._late:
                     await asyncio.sleep(_PAUSE)

@@ -51,7 +51,8 @@ class _Case:
     __slots__ = ("ahead", "delivery", "name", "note", "returned")
 
     def __init__(self, delivery: RabbitDelivery, returned: bool) -> None:
-        self.delivery, self.returned = delivery, returned
+        self.delivery = delivery
+        self.returned = returned
         self.name = name_of(delivery)
         self.note: Note | None = None
         self.ahead = False
@@ -97,8 +98,12 @@ class Recovery:
         commit: Callable[[], Awaitable[None]],
         renew: Callable[[RabbitDelivery], None] | None = None,
     ) -> None:
-        self._subscription, self.notebook = subscription, notebook
-        self._worn, self._exclusive, self._commit, self._renew = worn, exclusive, commit, renew
+        self._subscription = subscription
+        self.notebook = notebook
+        self._worn = worn
+        self._exclusive = exclusive
+        self._commit = commit
+        self._renew = renew
         self._size = subscription.batch or 1
         self._capacity = subscription.workers * self._size
         self.queue: deque[_Case] = deque()
@@ -119,7 +124,8 @@ class Recovery:
     def add(self, deliveries: Iterable[RabbitDelivery], is_returned: Callable[[RabbitDelivery], bool]) -> None:
         """Queue deliveries. Call `read` while there are `unread` ones, and `take` while there is a `queue`."""
         if not self.queue and time.monotonic() > self._last_step + 1.0:
-            self._survived, self._crashes_seen = 0, False
+            self._survived = 0
+            self._crashes_seen = False
         cases = [_Case(delivery, is_returned(delivery)) for delivery in deliveries]
         self.queue += cases
         self.unread += [case for case in cases if case.returned]
@@ -130,16 +136,19 @@ class Recovery:
         notes = await self.notebook.read()
         if changes != self._changes:
             return notes
-        cases, self.unread = self.unread, []
+        cases = self.unread
+        self.unread = []
         for case in self.noted.values():  # of two equal messages, the first has the note
             notes.pop(case.name, None)
         for case in cases:
-            delivery, note = case.delivery, notes.pop(case.name, None)
+            delivery = case.delivery
+            note = notes.pop(case.name, None)
             # Without an id, the note may be that of an equal message which runs in another process.
             if note is not None and (
                 delivery.message_id or self._exclusive or returns_of(delivery.raw) > note.returned
             ):
-                case.note, self.noted[id(delivery)] = note, case
+                case.note = note
+                self.noted[id(delivery)] = case
                 delivery.attempt = max(delivery.attempt, note.count)
                 delivery.last_error = note.error
                 self._crashes_seen |= is_suspect(note.recovered)
@@ -167,7 +176,8 @@ class Recovery:
         elif self._is_condemned(chosen[0]):
             await self._bury(chosen[0])
         elif self._is_suspect(chosen[0]):
-            changes, recovered = self._changes, max(case.recovered for case in chosen)
+            changes = self._changes
+            recovered = max(case.recovered for case in chosen)
             self._suspects = chosen
             if await self._isolator.begin(_deliveries(chosen), recovered, lambda: changes != self._changes):
                 return self._deliver(chosen)
@@ -239,7 +249,8 @@ class Recovery:
         skipped: set[Hashable] = set()
         chosen: list[_Case] = []
         for case in self.queue:
-            lane, suspect = case.delivery.lane, self._is_suspect(case)
+            lane = case.delivery.lane
+            suspect = self._is_suspect(case)
             share = self._size * (1 if case.recovered or suspect else stride)
             if lane is not None and (lane in skipped or lanes[lane] >= share or (suspect and lane in in_work)):
                 skipped.add(lane)
@@ -270,7 +281,8 @@ class Recovery:
     def _note_ahead(self, case: _Case, recovered: int, counted: bool = True) -> None:
         """Put the note that is true if the process dies. `counted`: the crash uses an attempt."""
         delivery = case.delivery
-        case.ahead, self.noted[id(delivery)] = True, case
+        case.ahead = True
+        self.noted[id(delivery)] = case
         self.notebook.put(case.name, Note(delivery.attempt + counted, recovered, returned=returns_of(delivery.raw)))
 
     def _take_note_back(self, case: _Case) -> None:
@@ -314,7 +326,9 @@ class Recovery:
 
     async def _bury(self, case: _Case) -> None:
         """Make the dead letter, and acknowledge its original before another crash could repeat it."""
-        delivery, attempts, changes = case.delivery, self._subscription.attempts, self._changes
+        delivery = case.delivery
+        attempts = self._subscription.attempts
+        changes = self._changes
         why = ""
         if attempts is None or delivery.attempt <= attempts:
             why = "its queue's delivery limit is near, which would end other messages too"

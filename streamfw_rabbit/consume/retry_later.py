@@ -93,8 +93,11 @@ class RetryLater:
     ) -> None:
         self._tasks = owner.child()
         self._keeps_key = keeps_key
-        self._ladder, self._supervisor, self._publishing = ladder, supervisor, publishing
-        self._alive, self._done = alive, done
+        self._ladder = ladder
+        self._supervisor = supervisor
+        self._publishing = publishing
+        self._alive = alive
+        self._done = done
         self.moving: dict[tuple[int, int], asyncio.Task[None]] = {}
         """The deliveries that are being sent to the retry queues, by channel id and tag."""
         self._stuck: dict[tuple[int, int], _Rung] = {}  # of them, those that have failed and cannot wait in the pump

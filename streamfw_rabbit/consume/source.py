@@ -364,7 +364,8 @@ class RabbitSource(Source):
             if self._congestion.must_leave:
                 await self._make_way()
                 continue
-            found, recovery = self._take(limit, max_bytes), self._recovery
+            found = self._take(limit, max_bytes)
+            recovery = self._recovery
             if self._window.minds_bytes:
                 self._window.warn_of_bytes(self._plan.where)
             if recovery is None and any(map(_REDELIVERED, found)):
@@ -408,7 +409,8 @@ class RabbitSource(Source):
 
     async def _widen(self) -> bool:
         """Continue with a larger prefetch on a new channel, if no handler is running."""
-        pump, held = self._subscription.pump, self._held
+        pump = self._subscription.pump
+        held = self._held
         pump.hold()
         quiet = await pump.quiesce(_QUIET)
         if await self._congestion.agree(quiet and self._held is held) and not self._stopped:
@@ -429,7 +431,8 @@ class RabbitSource(Source):
         self._resume()
 
     def _take(self, limit: int, max_bytes: int) -> list[RabbitDelivery]:
-        held, make = self._held, self._make
+        held = self._held
+        make = self._make
         if held is None:
             return []
         channel_id = held.channel_id
@@ -723,7 +726,8 @@ class RabbitSource(Source):
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`. While messages are unsettled here, the prefetch may keep others in the queue."""
-        held, pump = self._held, self._subscription.pump
+        held = self._held
+        pump = self._subscription.pump
         if held is None or self._away is not None:
             return ()
         if self._recovery is not None and self._recovery.queue:  # they begin one after another

@@ -38,7 +38,10 @@ class Standstill:
         resume: Callable[[], None],
         owner: Supervisor,
     ) -> None:
-        self._subscription, self._settings, self._consuming, self._resume = subscription, settings, consuming, resume
+        self._subscription = subscription
+        self._settings = settings
+        self._consuming = consuming
+        self._resume = resume
         self._sure_until = math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = owner.child()

@@ -81,7 +81,8 @@ class UnsettledDeliveries:
         *,
         lifts_timeout: bool,
     ) -> None:
-        self.channel, self.channel_id = channel, channel.channel_id
+        self.channel = channel
+        self.channel_id = channel.channel_id
         self.tags = DeliveryTags()
         self.consumer = Consumer(
             channel,
@@ -95,8 +96,10 @@ class UnsettledDeliveries:
         )
         self.settled = self.kept = self.most_returns = 0
         self.told_at = float("-inf")
-        self._window, self._subscription = window, subscription
-        self._where, self._timeout = plan.where, timeout
+        self._window = window
+        self._subscription = subscription
+        self._where = plan.where
+        self._timeout = timeout
         self._parks = not window.changes and can_park(server_version)
         self._parking: Parking | None = None
         self._overdue = ConsumerTimeout(
@@ -190,7 +193,8 @@ class UnsettledDeliveries:
 
     def tell(self, step_over: bool = False) -> None:
         """Send the acknowledgements that are possible now. `step_over`: include deliveries behind a gap."""
-        consumer, tags = self.consumer, self.tags
+        consumer = self.consumer
+        tags = self.tags
         if consumer.holding:
             return
         frames = tags.frames(step_over or bool(self._rejected))

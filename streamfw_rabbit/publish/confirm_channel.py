@@ -53,8 +53,10 @@ class ConfirmChannel:
         ended: Callable[[Closed], None] | None = None,
     ) -> None:
         self.channel: Channel | None = None
-        self._supervisor, self._settings = supervisor, settings
-        self._opened, self._on_ended = opened, ended
+        self._supervisor = supervisor
+        self._settings = settings
+        self._opened = opened
+        self._on_ended = ended
         self._turn = asyncio.Lock()
         self._change: asyncio.Future[None] | None = None
         self._watched: deque[tuple[float, Receipts]] = deque()
@@ -168,7 +170,8 @@ class ConfirmChannel:
 
     def wake(self) -> None:
         """Wake waiting publishers after a change."""
-        change, self._change = self._change, None
+        change = self._change
+        self._change = None
         if change is not None and not change.done():
             change.set_result(None)
 
@@ -197,7 +200,8 @@ class ConfirmChannel:
 
     def _look(self) -> None:
         loop = asyncio.get_running_loop()
-        now, watched = loop.time(), self._watched
+        now = loop.time()
+        watched = self._watched
         while watched and (not watched[0][1].left or watched[0][0] <= now):
             _, receipts = watched.popleft()
             if receipts.left:

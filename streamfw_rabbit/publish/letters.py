@@ -57,7 +57,8 @@ def routing_keys(original: Original, exchange: str, usual: str) -> list[str]:
 def keep_properties(properties: Properties, original: Original) -> None:
     """Give a letter's `properties` what headers cannot carry: the types of values, further properties, and the route
     of the original, which a requeue keeps."""
-    theirs, table = original.properties, properties.headers
+    theirs = original.properties
+    table = properties.headers
     for name, value in theirs.headers.items():
         if name in table and table[name] == as_bytes(value):
             with suppress(ValueError, TypeError):  # a value that we can read but not write stays text

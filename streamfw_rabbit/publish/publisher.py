@@ -67,7 +67,8 @@ class RabbitPublisher:
     because they would hang on this one while the server blocks publishers."""
 
     def __init__(self, supervisor: ConnectionSupervisor, asking: ConnectionSupervisor, settings: Settings) -> None:
-        self._supervisor, self._settings = supervisor, settings
+        self._supervisor = supervisor
+        self._settings = settings
         self._confirm_channel = ConfirmChannel(supervisor, settings, ended=self._note_end)
         self._unconfirmed_channel = ConfirmChannel(supervisor, settings, ended=self._note_end)
         """For names whose publishes are not confirmed, so that they do not fill the window of the others."""
@@ -114,7 +115,8 @@ class RabbitPublisher:
             self._check_open()
         if message.original is not None and isinstance(message.original, Original):
             return await self._publish_letter(message, message.original)
-        began, body = self._loop.time(), message.body
+        began = self._loop.time()
+        body = message.body
         route = self._routes.get(message.name)
         if route is None or (channel := self._channel_at_once(message, route, began)) is None:
             return await self._publish((message,))
@@ -215,7 +217,8 @@ class RabbitPublisher:
         route = self._routes.get(message.name)
         if route is None or route.until < call.began:
             route = await self._names.find(message, call.deadline)
-        exchange, key = route.exchange, route.key
+        exchange = route.exchange
+        key = route.key
         if key is None:
             key = (
                 routing_key_of(message.name, message.key, message.headers)

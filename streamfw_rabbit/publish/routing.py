@@ -81,8 +81,11 @@ class Routing:
         settings: Settings,
         keeper: QueueKeeper,
     ) -> None:
-        self._publishing, self._keeper, self._off = publishing, keeper, settings.declare == "off"
-        self._asking, self._declares = asking, settings.declare == "declare"
+        self._publishing = publishing
+        self._keeper = keeper
+        self._off = settings.declare == "off"
+        self._asking = asking
+        self._declares = settings.declare == "declare"
         self.known: dict[str, Route] = {}
         self._finding: dict[str, asyncio.Task[Route | PublishError]] = {}
         self._loop = asyncio.get_running_loop()

@@ -89,8 +89,10 @@ class Trail:
         """Note the current position."""
         last = self.last
         if last is not None and last.offset < position:
-            self.stored, self._next = last, None
+            self.stored = last
+            self._next = None
         elif self._next is None:
             self._next = last
         elif self._next.offset < position:
-            self.stored, self._next = self._next, last
+            self.stored = self._next
+            self._next = last

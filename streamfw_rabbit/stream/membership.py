@@ -77,15 +77,21 @@ class GroupMembership:
         wake: Signal,
     ) -> None:
         assert isinstance(stream.store, OffsetStore)
-        self._stream, self._settings, self._consuming, self._wake = stream, settings, consuming, wake
-        self._subscription, self._plan = subscription, stream_plan(subscription, stream, settings)
+        self._stream = stream
+        self._settings = settings
+        self._consuming = consuming
+        self._wake = wake
+        self._subscription = subscription
+        self._plan = stream_plan(subscription, stream, settings)
         self._lock_name = lock_name(stream.name, subscription.group)
         self._prefetch = min(stream.prefetch or subscription.prefetch, _MOST)
         self._bookmark: Bookmark = stream.store.open(Place(settings.vhost, stream.name, subscription.group))
-        self._opening, self._storing = asyncio.Lock(), asyncio.Lock()
+        self._opening = asyncio.Lock()
+        self._storing = asyncio.Lock()
         self.reader: Reader | None = None
         self.reading: Reading | None = None
-        self.tick, self._ended = Signal(), Signal()
+        self.tick = Signal()
+        self._ended = Signal()
         self.end = self.stores = 0
         self._count: int | None = None  # of the stream's entries, when its end was last looked for
         self.on_over: Callable[[], None] = lambda: None
@@ -125,14 +131,17 @@ class GroupMembership:
             return True
 
     async def _bury(self) -> None:
-        reader, self._ended_one = self._ended_one, None
+        reader = self._ended_one
+        self._ended_one = None
         if reader is not None:
             await reader.close()
 
     async def _stand_by(self) -> None:
         if not self._stands_by:
             log.info("%s: standing by: another process of the group reads it", self._plan.where)
-        self._stands_by, self._anew = True, False  # the new reader will find out
+        # The new reader will find out.
+        self._stands_by = True
+        self._anew = False
         await self._look_whether_ours()  # the lock may belong to our own last connection
 
     async def _read_on(self, reader: Reader, connection: ServerConnection) -> None:
@@ -142,10 +151,14 @@ class GroupMembership:
         if self._anew:
             async with self._storing:
                 await self._store_and_move(self.reading, await self._start("it was not there any more", connection))
-            self._anew, sure = False, True
-        reader.wake, reader.ended = self._wake.set, self._reader_ended
+            self._anew = False
+            sure = True
+        reader.wake = self._wake.set
+        reader.ended = self._reader_ended
         await self._begin_at(reader, self.reading, sure)
-        self.reader, self._stands_by, self._why = reader, False, ""
+        self.reader = reader
+        self._stands_by = False
+        self._why = ""
         if self._held:
             self._held = False
             self._subscription.pump.release()
@@ -212,10 +225,12 @@ class GroupMembership:
 
     def _reader_ended(self) -> None:
         """Called by the channel."""
-        reader, self.reader = self.reader, None
+        reader = self.reader
+        self.reader = None
         if reader is None:
             return
-        self._why, self._ended_one = reader.why or "", reader
+        self._why = reader.why or ""
+        self._ended_one = reader
         if reader.gone:
             self._declared = None
         self._held = True
@@ -231,7 +246,8 @@ class GroupMembership:
 
     def _lose(self) -> None:
         """Another process has taken the bookmark, or it was deleted with the stream."""
-        reading, self.reading = self.reading, None
+        reading = self.reading
+        self.reading = None
         why = "it was deleted and made anew" if self._anew else "another process has taken over"
         self._anew = False
         if reading is not None:
@@ -279,7 +295,8 @@ class GroupMembership:
         """Note that this process does not read for now. Its messages may belong to another process."""
         if not error.transient:
             raise error
-        self._why, self._stands_by = str(error), False
+        self._why = str(error)
+        self._stands_by = False
         if self.reader is not None:
             return
         try:
@@ -306,7 +323,8 @@ class GroupMembership:
 
     async def _look(self, reader: Reader) -> None:
         found = await self._surveyed("next")
-        entry, reading = self.entry, self.reading
+        entry = self.entry
+        reading = self.reading
         if reading is None or self.reader is not reader or entry.sure:
             return
         was_short = entry.is_short
@@ -335,7 +353,8 @@ class GroupMembership:
         """Continue at another position, and store that first. Queued messages are dropped, and running handlers are
         marked as lost. Raises a `BrokerError`. Then nothing has moved, unless the store did not answer."""
         async with self._opening:
-            reader, reading = self.reader, self.reading
+            reader = self.reader
+            reading = self.reading
             if reader is None or reading is None:
                 who = "another process reads it; seek there" if self._stands_by else f"{self._why}; seek again"
                 raise BrokerUnavailable(f"{self._plan.where}: {who}")
@@ -411,7 +430,8 @@ class GroupMembership:
         storing = self._consuming.tasks.spawn("storing the last position", self._last())
         await asyncio.wait({storing}, timeout=seconds)
         await ended((storing,))
-        reading, self.reading = self.reading, None
+        reading = self.reading
+        self.reading = None
         if reading is not None:
             self._over(reading)
         if self.reader is not None:

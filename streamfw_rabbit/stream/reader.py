@@ -38,7 +38,8 @@ __all__ = ["Reader", "Survey", "survey"]
 _EMPTY: Final = 0.25  # seconds without an answer until a stream that looks empty counts as empty
 _WHOLE: Final = 10_000  # more than the number of messages in a chunk
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # AMQP has no earlier times
-_ACCESS_REFUSED, _LOCKED = 403, 405
+_ACCESS_REFUSED = 403
+_LOCKED = 405
 
 
 class Survey(msgspec.Struct, frozen=True):
@@ -142,7 +143,9 @@ class Reader:
         """The server has ended the consumer: the stream was deleted, or moved."""
         self.ended: Callable[[], None] = lambda: None
         self.wake: Callable[[], object] = lambda: None
-        self._channel, self._stream, self._prefetch = channel, stream, prefetch
+        self._channel = channel
+        self._stream = stream
+        self._prefetch = prefetch
         self._tag = ""
         self._flows = False
         self._buffer: list[RawDelivery] = []
@@ -172,7 +175,8 @@ class Reader:
             if isinstance(error, NotFound):
                 return None  # that source has just closed, and its queue was deleted
             raise
-        channel.on_closed, channel.on_cancelled = reader._closed, reader._cancelled
+        channel.on_closed = reader._closed
+        channel.on_cancelled = reader._cancelled
         if channel.closed is not None:
             raise ChannelGone(channel.closed, doing)
         return reader

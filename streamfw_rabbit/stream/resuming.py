@@ -35,9 +35,11 @@ class ResumePoint:
 
     def __init__(self, following: int, witness: StreamIdentity | None = None, sure: bool = False) -> None:
         self._witness = None if sure else witness
-        self.next, self.sure = following, sure
+        self.next = following
+        self.sure = sure
         self.asked_for = following if self._witness is None else self._witness.offset
-        self.untried, self.blocked = True, False
+        self.untried = True
+        self.blocked = False
         self.gone: tuple[int, int] | None = None
         self.why = ""
         self._came: int | None = None
@@ -51,7 +53,8 @@ class ResumePoint:
     def came(self, first: Seen) -> bool:
         """Check the first message, and return whether to accept it. Without a remembered message any is accepted,
         because offsets have gaps."""
-        self.untried, self._came = False, first.offset
+        self.untried = False
+        self._came = first.offset
         if first.offset == self.asked_for:
             self.sure = self._witness is None or first.witness() == self._witness
         self.blocked = self._witness is not None and not self.sure

@@ -41,7 +41,8 @@ __all__ = ["ServerOffsets"]
 log = logging.getLogger("streamfw.rabbit")
 
 _T = TypeVar("_T")
-_PLAIN, _TLS = "rabbitmq-stream", "rabbitmq-stream+tls"
+_PLAIN = "rabbitmq-stream"
+_TLS = "rabbitmq-stream+tls"
 _PORTS: Final = {_PLAIN: 5552, _TLS: 5551}
 _FRAME: Final = 1024 * 1024
 _HEARTBEAT: Final = 15
@@ -74,17 +75,21 @@ class ServerOffsets(OffsetStore):
         ca: str | None = None,
         timeout: float = 5.0,
     ) -> None:
-        self.url, self.ca, self.timeout = url, ca, timeout
+        self.url = url
+        self.ca = ca
+        self.timeout = timeout
         try:
             parts = urlsplit(clean_url(url))
             port = parts.port
         except ValueError:
-            parts, port = urlsplit(""), None
+            parts = urlsplit("")
+            port = None
         self.password = None if parts.password is None else unquote(parts.password)
         self.secret = Secret(self.password if password is None else password, password_file)
         if parts.scheme not in _PORTS or not parts.hostname or parts.username is None or not self.secret:
             raise ValueError("ServerOffsets: rabbitmq-stream://user:password@host:port is needed")
-        self.host, self.port = parts.hostname, port or _PORTS[parts.scheme]
+        self.host = parts.hostname
+        self.port = port or _PORTS[parts.scheme]
         self.tls = parts.scheme == _TLS
         self.username = unquote(parts.username)
         self.vhost = unquote(parts.path[1:]) if len(parts.path) > 1 else None
@@ -103,7 +108,8 @@ class ServerOffsets(OffsetStore):
 
 class _InStream(Bookmark):
     def __init__(self, offsets: ServerOffsets, place: Place) -> None:
-        self._offsets, self._place = offsets, place
+        self._offsets = offsets
+        self._place = place
         self._client: Client | None = None
         self._lost: asyncio.Future[None] | None = None  # resolves when the client's connection ends
         self._ours: set[int | None] = set()  # values that may be ours; several if it is unknown which ones have arrived
@@ -179,7 +185,8 @@ class _InStream(Bookmark):
         return self._client
 
     def _check(self) -> None:
-        offsets, place = self._offsets, self._place
+        offsets = self._offsets
+        place = self._place
         if len(place.group.encode()) > _LONGEST:
             raise BrokerRefused(f"{offsets!r}: group {place.group[:40]!r}..: at most {_LONGEST} bytes are needed")
         if offsets.vhost not in (None, place.vhost):
@@ -215,7 +222,8 @@ class _InStream(Bookmark):
         return BrokerUnavailable(text)
 
     async def _drop(self) -> None:
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is None:
             return
         socket: Any = client._conn

@@ -78,12 +78,15 @@ class StreamSource(Source):
         publishing: RabbitPublisher,
         upkeep: Upkeep,
     ) -> None:
-        self._subscription, self._settings, self._consuming = subscription, settings, consuming
+        self._subscription = subscription
+        self._settings = settings
+        self._consuming = consuming
         self._make = maker_of(subscription, stream)
         self._wake = Signal()
         self._readership = GroupMembership(subscription, stream, settings, consuming, self._wake)
         plan = stream_plan(subscription, stream, settings)
-        self._upkeep, self._routes = upkeep, Routes(consuming, plan, self._arrivals)
+        self._upkeep = upkeep
+        self._routes = Routes(consuming, plan, self._arrivals)
         self._recovery: Recovery | None = None
         if has_notes(subscription, stream, settings):
             notebook = Notebook(queue_ladder(group_queue(stream.name, subscription.group)), consuming, publishing)
@@ -149,7 +152,8 @@ class StreamSource(Source):
         while not self._stopped:
             if self._failure is not None:
                 raise self._failure
-            recovery, reading = self._recovery, self._readership.reading
+            recovery = self._recovery
+            reading = self._readership.reading
             if recovery is not None and reading is not None and self._readership.reader is not None:
                 if reading is not self._recovered:
                     await self._take_over(recovery, reading)
@@ -191,7 +195,8 @@ class StreamSource(Source):
 
     def _take(self, limit: int, max_bytes: int) -> list[StreamDelivery]:
         readership = self._readership
-        reader, reading = readership.reader, readership.reading
+        reader = readership.reader
+        reading = readership.reading
         found: list[StreamDelivery] = []
         if reader is None or reading is None or readership.entry.blocked:
             return found
@@ -201,7 +206,8 @@ class StreamSource(Source):
         while not found and not self._full and (some := reader.take(limit, max_bytes)):
             if readership.entry.untried and not self._is_the_same(some, reading):
                 return found
-            mark, make = reading.mark, self._make
+            mark = reading.mark
+            make = self._make
             for raw in some:
                 delivery = make(raw, reading, mark.end)
                 if delivery.offset >= mark.end:  # below the position: the message was read before
@@ -277,7 +283,8 @@ class StreamSource(Source):
         self._require_open()
         start = start_of(to)
         await self._readership.move(await self._readership.resolve(start))
-        self._recovered, self._returned_below = self._readership.reading, 0
+        self._recovered = self._readership.reading
+        self._returned_below = 0
 
     # -- closing
 
@@ -333,8 +340,10 @@ class StreamSource(Source):
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`."""
-        readership, pump = self._readership, self._subscription.pump
-        reader, reading = readership.reader, readership.reading
+        readership = self._readership
+        pump = self._subscription.pump
+        reader = readership.reader
+        reading = readership.reading
         if reader is None or reading is None or reading.full or readership.entry.blocked:
             return ()
         if self._recovery is not None and self._recovery.queue:  # they begin one after another
@@ -344,7 +353,8 @@ class StreamSource(Source):
 
     def gauges(self) -> Mapping[str, float]:
         """See `Source.gauges`. Without a reader here, there are none."""
-        reader, reading = self._readership.reader, self._readership.reading
+        reader = self._readership.reader
+        reading = self._readership.reading
         if reader is None or reading is None:
             return {"lag": 0, "open": 0 if reading is None else reading.mark.open, "partitions": 0}
         end = max(self._readership.end, reading.mark.end + reader.waiting)

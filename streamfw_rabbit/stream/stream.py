@@ -304,7 +304,8 @@ def maker_of(subscription: Subscription, stream: Stream) -> Make:
     offset cannot be read. It is the next expected one, and at worst too low, which repeats a message. Messages that are
     not from the stream get -1."""
     name = subscription.name
-    by_routing_key, by_key = stream.key == "routing_key", subscription.ordered_by == "key"
+    by_routing_key = stream.key == "routing_key"
+    by_key = subscription.ordered_by == "key"
     whole: Hashable | None = stream.name if subscription.ordered_by == "partition" else None
 
     def make(raw: RawDelivery, reading: Reading, following: int) -> StreamDelivery:
@@ -314,7 +315,8 @@ def maker_of(subscription: Subscription, stream: Stream) -> Make:
             headers = properties = raw.properties
             table = with_expiration(properties, in_stream=True) if properties.expiration else properties.headers
         except ValueError as error:  # the sender's mistake; the message can still be handled
-            properties, headers = Properties(), malformed(error)
+            properties = Properties()
+            headers = malformed(error)
         offset = table.get(OFFSET)
         if type(offset) is not int:
             offset = _NOWHERE if raw.consumer_tag == LOCK_TAG else following

@@ -62,7 +62,8 @@ def _route(exchange: str, rules: Iterable[_Takes]) -> Route:
 
 
 def _rule(binding: Binding) -> _Takes:
-    exchange, wanted = binding.exchange, binding.key
+    exchange = binding.exchange
+    wanted = binding.key
     kind = _type_of(exchange)
     if exchange.internal:  # no messages are published to it
         return lambda key, table: False

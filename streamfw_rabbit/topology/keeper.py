@@ -48,7 +48,8 @@ class QueueKeeper:
     """The kept queues of one broker connection. Connects when it gets the first one."""
 
     def __init__(self, supervisor: ConnectionSupervisor, enabled: bool) -> None:
-        self._supervisor, self._enabled = supervisor, enabled
+        self._supervisor = supervisor
+        self._enabled = enabled
         self.held: set[str] = set()
         """The queues that have an idle consumer now."""
         self.silent: set[str] = set()
@@ -58,7 +59,8 @@ class QueueKeeper:
         self._plans: dict[str, Plan] = {}
         self._on_demand: dict[str, str] = {}  # names of dead letters, and their subscriptions
         self._unsearched: dict[str, Ladder] = {}
-        self._more_queues, self._more_ladders = Signal(), Signal()
+        self._more_queues = Signal()
+        self._more_ladders = Signal()
         self._tasks = supervisor.tasks.child()
         self._trouble = Trouble(log, "keeping retry queues and dead letters from expiring")
         self._failures = 0
@@ -127,7 +129,8 @@ class QueueKeeper:
                         self._adding = queue
                         async with asyncio.timeout(self._supervisor.options.timeout):
                             await consumers.add(queue)
-                        self._adding, self._wanted[queue] = None, False
+                        self._adding = None
+                        self._wanted[queue] = False
                         self.held.add(queue)
                         self.silent.discard(queue)
                     self._failures = 0
@@ -138,7 +141,8 @@ class QueueKeeper:
             self.held.clear()
 
     async def _failed(self, error: BrokerError) -> None:
-        queue, self._adding = self._adding, None
+        queue = self._adding
+        self._adding = None
         if queue is None and not error.transient:
             log.warning("no queue is kept from expiring: %s", error)
             self._enabled = False

@@ -67,7 +67,8 @@ class Ladder:
     def __init__(self, name: str, bind: Bind) -> None:
         self.name = name
         # No rung is so short. The names fit the rights and the policies that were written for rungs.
-        self.notes, self.notes_lock = f"{name}.1", f"{name}.2"
+        self.notes = f"{name}.1"
+        self.notes_lock = f"{name}.2"
         self._bind = bind
         self._making = asyncio.Lock()
         self._rungs: set[int] = set()  # rungs with an existing queue

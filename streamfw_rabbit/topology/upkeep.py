@@ -40,7 +40,8 @@ class Routes:
 
     def __init__(self, consuming: ConnectionSupervisor, plan: Plan, arrivals: Callable[[], Hashable | None]) -> None:
         self.plan = plan
-        self._consuming, self._arrivals = consuming, arrivals
+        self._consuming = consuming
+        self._arrivals = arrivals
         self._trouble = Trouble(log, f"finding the exchanges of queue {plan.queue!r}")
         self._seen: Hashable | None = None
         self._idle_rounds = 0
@@ -54,7 +55,8 @@ class Routes:
 
     def is_due(self, missing: Mapping[str, NotFound], rare_round: bool) -> bool:
         """Note what a round has found. Return whether to call `mend`."""
-        seen, self._seen = self._seen, self._arrivals()
+        seen = self._seen
+        self._seen = self._arrivals()
         if self._seen is None:
             return False
         self._idle_rounds = self._idle_rounds + 1 if seen in (None, self._seen) else 0
@@ -127,7 +129,8 @@ class Upkeep:
     """Checks the routes of all subscriptions of one broker connection, in rounds."""
 
     def __init__(self, consuming: ConnectionSupervisor) -> None:
-        self._consuming, options = consuming, consuming.options
+        self._consuming = consuming
+        options = consuming.options
         self._options = dataclasses.replace(options, name=f"{options.name} upkeep", transport="aiormq")
         self._all: list[Routes] = []
         self._trouble = Trouble(log, "connecting to bind idle queues again")

@@ -32,7 +32,9 @@ class RedisDeadLetters(DeadLetters):
     """See `DeadLetters`."""
 
     def __init__(self, client: Client, name: str) -> None:
-        self._client, self._name, self._key = client, name, raw(name)
+        self._client = client
+        self._name = name
+        self._key = raw(name)
 
     async def _letters(self, ids: Sequence[str] | None, most: float = math.inf) -> AsyncIterator[tuple[bytes, Message]]:
         wanted = None if ids is None else set(ids)
@@ -63,7 +65,8 @@ class RedisDeadLetters(DeadLetters):
             letter.timestamp = time.time()  # its age starts again
             fields = fields_of(letter, letter.body, original_headers(letter.headers))
             moved = await self._client.run(_REQUEUE, keys, raw(group), entry_id, *fields)
-            done, left = done + (moved or 0), left + (moved is None)
+            done = done + (moved or 0)
+            left = left + (moved is None)
         if left:
             raise NotPutBack(
                 f"{left} dead letters stay at {self._name!r}, because they came from a channel, from a group that was "

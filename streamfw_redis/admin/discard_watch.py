@@ -26,7 +26,8 @@ def discarded_key(name: str, group: str) -> bytes:
 
 def watch_discards(client: Client, source: StreamSource) -> None:
     """Watch until the source closes. Nothing is sent while no retry waits."""
-    key, pump = discarded_key(source.name, source.subscription.group), source.pump
+    key = discarded_key(source.name, source.subscription.group)
+    pump = source.pump
 
     async def look() -> None:
         if pump.held[0]:

@@ -177,8 +177,12 @@ class GroupRemoval:
     """One removal; see `Discarding.remove`. `trim`: whether finished entries are deleted."""
 
     def __init__(self, client: Client, subscription: Subscription, removal: Removal, trim: bool) -> None:
-        self._client, self._subscription, self._removal, self._trim = client, subscription, removal, trim
-        self._name, self._group = subscription.name, subscription.group
+        self._client = client
+        self._subscription = subscription
+        self._removal = removal
+        self._trim = trim
+        self._name = subscription.name
+        self._group = subscription.group
         self._keys = script_keys(self._name, self._group)
 
     async def portions(self) -> AsyncIterator[Portion]:
@@ -209,12 +213,14 @@ class GroupRemoval:
         self, place: bytes, entry_id: bytes, fields: Sequence[bytes], more: int = 0, why: str = ""
     ) -> list[_Found]:
         """Return the message of an entry, if the removal takes it. `more`: its attempts beside those in its fields."""
-        content, removal = content_of(self._name, entry_id, fields), self._removal
+        content = content_of(self._name, entry_id, fields)
+        removal = self._removal
         if not fields or not removal.takes(content.message_id):
             return []
         if removal.letter is None:
             return [_Found(place, content.message_id)]
-        attempts, message = content.attempts + more, message_of(self._name, entry_id, fields)
+        attempts = content.attempts + more
+        message = message_of(self._name, entry_id, fields)
         headers = removal.letter_headers(self._subscription, content.headers, attempts, why or content.error)
         return [_Found(place, content.message_id, fields_of(message, content.body, headers))]
 
@@ -225,7 +231,8 @@ class GroupRemoval:
 
     async def _delayed(self, number: int, others: Sequence[bytes]) -> AsyncIterator[Portion]:
         """Remove delayed messages of a stream. `others`: the own streams of the groups that share them."""
-        client, cursor = self._client, b"0"
+        client = self._client
+        cursor = b"0"
         later = client.key(LATER + self._keys[number - 1])
         if not (left := await client.call("ZCARD", later)):
             return
@@ -239,7 +246,8 @@ class GroupRemoval:
             contents = await client.run(_UNPACK, (), *members) if members else ()
             pairs = zip(members, contents, strict=True)
             for some in self._pages([one for member, fields in pairs for one in self._match(member, b"0-0", fields)]):
-                keys, places = [LATER + own for own in others], [one.place for one in some]
+                keys = [LATER + own for own in others]
+                places = [one.place for one in some]
                 gone = await self._run(_UNSCHEDULE, number, *places, letter=some[0].letter, keys=keys)
                 yield Portion([one.message_id for one, was_there in zip(some, gone, strict=True) if was_there])
             if cursor == b"0":
@@ -251,7 +259,8 @@ class GroupRemoval:
             while page := await self._run(_READ, number, last, _PAGE, 0):
                 yield Portion([content_of(self._name, *entry).message_id for entry in page])
             return
-        meant, searched = None, 0
+        meant = None
+        searched = 0
         async for entry_id, fields in entries(self._client, self._keys[number - 1], after, _SEARCHED):
             searched += 1
             if self._match(entry_id, entry_id, fields):

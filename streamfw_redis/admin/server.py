@@ -15,7 +15,8 @@ __all__ = ["data_warnings", "require_usable"]
 async def require_usable(client: Client) -> None:
     """Raise `BrokerRefused` for an old server, and for a sentinel or a cluster that the URL does not call so."""
     facts = (await client.socket()).facts
-    version, mode = text(facts[b"version"]), text(facts[b"mode"])
+    version = text(facts[b"version"])
+    mode = text(facts[b"mode"])
     if int(version.partition(".")[0]) < 7:
         raise BrokerRefused(f"{client.server} has version {version}; {TOO_OLD}")
     if mode == "sentinel":
@@ -43,7 +44,8 @@ async def _settings(client: Client) -> dict[str, str]:
 
 async def data_warnings(client: Client) -> list[str]:
     """Return a sentence for each setting with which the server can lose accepted messages."""
-    settings, warnings = await _settings(client), []
+    settings = await _settings(client)
+    warnings = []
     if not settings:
         return ["this user may run neither CONFIG GET nor INFO, so appendonly and maxmemory-policy were not checked"]
     if settings.get("appendonly") == "no":

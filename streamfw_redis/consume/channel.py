@@ -63,8 +63,12 @@ class ChannelSource(Source):
     def __init__(
         self, client: Client, subscription: Subscription, patience: float, forget: Callable[[Source], None]
     ) -> None:
-        self._client, self._name, self._patience, self._forget = client, subscription.name, patience, forget
-        self.subscription, self._most_bytes = subscription, subscription.max_bytes
+        self._client = client
+        self._name = subscription.name
+        self._patience = patience
+        self._forget = forget
+        self.subscription = subscription
+        self._most_bytes = subscription.max_bytes
         self._socket: Socket | None = None
         self._read: deque[Content] = deque()
         self._bytes = 0
@@ -88,7 +92,8 @@ class ChannelSource(Source):
         await self._client.ask(socket, pack(("SUBSCRIBE", raw(self._name))))
         socket.subscribed = True
         await self._mark(0)
-        self._broken, self._asked = None, False
+        self._broken = None
+        self._asked = False
         socket.on_end = self._ended
         self._ended()
 
@@ -148,7 +153,8 @@ class ChannelSource(Source):
         self._socket.transport.write(pack(("PING",)))
 
     def _take(self, limit: int, max_bytes: int) -> list[Delivery]:
-        read, size = self._read, 0
+        read = self._read
+        size = 0
         taken: list[Delivery] = []
         while read and len(taken) < limit and (not taken or size + len(read[0].body) <= max_bytes):
             size += len(read[0].body)

@@ -24,14 +24,16 @@ class Renewals:
     """The renewals of one source."""
 
     def __init__(self, client: Client, term: float) -> None:
-        self._client, self._pace = client, Pace()
+        self._client = client
+        self._pace = Pace()
         self._pace.serve(term)
         self._is_answered = True  # the last one, on a shared connection
 
     async def run(self, script: Script, keys: Sequence[bytes], *arguments: Argument) -> Any:
         """Like `Client.run`."""
         pace = self._pace
-        seconds, self._is_answered = pace.silence if self._is_answered else reconnect_pause(pace.term), False
+        seconds = pace.silence if self._is_answered else reconnect_pause(pace.term)
+        self._is_answered = False
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 answer = await self._client.run(script, keys, *arguments)

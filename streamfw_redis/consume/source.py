@@ -34,7 +34,9 @@ from .watcher import Watcher, positions_of
 
 __all__ = ["StreamSource"]
 
-_PLAIN, _FEW = 0.1, 16  # seconds of plain reads after a script, and entries for the script between them
+# Seconds of plain reads after a script, and entries for the script between them.
+_PLAIN = 0.1
+_FEW = 16
 _DUE = 20  # entries of each kind that a look for a stall reads
 _New: TypeAlias = tuple[bytes, list[bytes]]
 _Again: TypeAlias = tuple[bytes, list[bytes], int, int, int, bytes, int]
@@ -46,14 +48,17 @@ class StreamClaims(Claims[Entry]):
 
     def __init__(self, table: Pending, outcomes: Outcomes[Entry], subscription: Subscription, s: Settings) -> None:
         super().__init__(table, table.out, outcomes, subscription, term_of(s.lease), s.max_body)
-        self._pending, self._poll, self._sweep_at = table, s.poll, 0.0
+        self._pending = table
+        self._poll = s.poll
+        self._sweep_at = 0.0
         self._ordered = subscription.ordered_by is not None
         self.rest: tuple[int, Sequence[bytes]] | None = None
         self.gap = self._flows = False
         self.plain_until = 0.0
 
     async def _take(self, want: int, inline: int, claim: Claim) -> tuple[list[Entry], bool]:
-        pending, spared = self._pending, cast("list[bytes]", list(self.spared()))
+        pending = self._pending
+        spared = cast("list[bytes]", list(self.spared()))
         if self.gap:
             self.rest = -1, ()
             if spared:
@@ -63,14 +68,16 @@ class StreamClaims(Claims[Entry]):
         again: Sequence[_Again] = ()
         if time.monotonic() < self.plain_until:
             new: Sequence[_New] = await pending.read(want)
-            self.rest, self._flows = None, len(new) == want
+            self.rest = None
+            self._flows = len(new) == want
             self.plain_until *= self._flows
         else:
             again, new = await self._by_script(min(want, _FEW) if self._flows else want, want * inline, spared)
         return [self._entry(claim, *entry) for entry in again] + self._entries(claim, new), self.rest is None
 
     async def _by_script(self, want: int, budget: int, spared: list[bytes]) -> tuple[Sequence[_Again], Sequence[_New]]:
-        pending, now = self._pending, time.monotonic()
+        pending = self._pending
+        now = time.monotonic()
         if now >= self._sweep_at:
             await pending.sweep()
             self._sweep_at = now + min(0.9 * self._poll, 1.0)
@@ -85,7 +92,9 @@ class StreamClaims(Claims[Entry]):
 
     def _entries(self, claim: Claim, new: Sequence[_New]) -> list[Entry]:
         """Read new entries. Those that have only a body, an id and a key need no call."""
-        name, ordered, rows = self._name, self._ordered, []
+        name = self._name
+        ordered = self._ordered
+        rows = []
         for entry_id, f in new:
             if (len(f) == 4 or (len(f) == 6 and f[4] == b"key")) and f[0] == b"body" and f[2] == b"id":
                 key = f[5].decode("utf-8", "surrogateescape") if len(f) == 6 else None
@@ -144,7 +153,9 @@ class StreamSource(TableSource[Entry]):
         subscription: Subscription,
         settings: Settings,
     ) -> None:
-        self._watcher, self._standby, self._pending = watcher, standby, Pending(client, subscription, settings)
+        self._watcher = watcher
+        self._standby = standby
+        self._pending = Pending(client, subscription, settings)
         self._last_ids: Sequence[bytes] = ()  # the group's, at the last claim
         self._losses = 0  # claims in a row which have found that another process was first
         self._fit_at = 0.0  # until then it stands by, because its handlers fail

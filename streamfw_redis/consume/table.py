@@ -62,7 +62,9 @@ class Pending:
     out: OpenRows[Entry]
 
     def __init__(self, client: Client, subscription: Subscription, settings: Settings) -> None:
-        self._client, self._subscription, self._trim = client, subscription, int(settings.trim)
+        self._client = client
+        self._subscription = subscription
+        self._trim = int(settings.trim)
         self.keys = tuple(map(client.key, group_keys(subscription.name, subscription.group)))  # as on the server
         self._script_keys = script_keys(subscription.name, subscription.group)
         self._who = raw(subscription.group), f"{subscription.member or 'streamfw'}-{secrets.token_hex(6)}"
@@ -177,14 +179,18 @@ class Pending:
             if kind == DEAD:
                 letters = [raw(self._subscription.dead_letter or "")]
                 headers = letter_headers(row, outcome, self._subscription.group, self._subscription.dead_letter)
-                what, copy = "dead", fields_of(row, row.stored, headers)
+                what = "dead"
+                copy = fields_of(row, row.stored, headers)
             elif kind == DONE:
-                what, copy = "drop", []
+                what = "drop"
+                copy = []
             elif kind == BACK:
-                what, copy = "release", []
+                what = "release"
+                copy = []
                 row.released = True
             else:
-                what, copy = "retry", fields_of(row, row.stored, row.headers, row.attempt - (kind != RETRY))
+                what = "retry"
+                copy = fields_of(row, row.stored, row.headers, row.attempt - (kind != RETRY))
                 copy += (ERROR, raw(row.last_error)) if row.last_error else ()
             time = _due_since(row) if kind == BACK else math.ceil(after * 1000)
             arguments += (row.id, what, time, len(copy), *copy)

@@ -62,14 +62,16 @@ class Watcher:
     """A source is known by its function `wake`, which takes the seconds until it should look."""
 
     def __init__(self, client: Client, owner: Supervisor) -> None:
-        self._client, self._bell_name = client, b"streamfw:bell:" + secrets.token_hex(8).encode()
+        self._client = client
+        self._bell_name = b"streamfw:bell:" + secrets.token_hex(8).encode()
         self._bell = client.key(self._bell_name)
         self._positions: dict[_Wake, dict[bytes, _Id]] = {}
         self._woken: set[_Wake] = set()
         self._reading: dict[bytes, _Id] = {}  # by the read that is under way
         self._socket: Socket | None = None
         self._tasks = owner.child()
-        self._rung_at, self._is_ringing = 0.0, False
+        self._rung_at = 0.0
+        self._is_ringing = False
         self._heard: _Id = (0, 0)  # the last entry of the bell
 
     def has_room_for(self, wake: _Wake) -> bool:
@@ -81,7 +83,8 @@ class Watcher:
         self._positions[wake] = positions
         self._woken.discard(wake)
         self._tasks.repeat("waiting for entries", self._run)
-        reading, now = self._reading, time.monotonic()
+        reading = self._reading
+        now = time.monotonic()
         if not reading or (self._is_ringing and now < self._rung_at + _RINGING):
             return
         if any(stream not in reading or reading[stream] > at for stream, at in positions.items()):
@@ -107,7 +110,8 @@ class Watcher:
         try:
             while self._positions:
                 if self._socket is None or self._socket.broken:
-                    self._socket, self._heard = await self._client.connect(), (0, 0)
+                    self._socket = await self._client.connect()
+                    self._heard = (0, 0)
                     self._socket.unblock = self._end_read
                 self._reading = reading = {self._bell: self._heard, **earliest(self._positions.values())}
                 self._is_ringing = False

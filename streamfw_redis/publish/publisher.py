@@ -84,7 +84,8 @@ class Publisher:
     """`publish` returns one answer per message; see `Connection.publish`."""
 
     def __init__(self, client: Client, max_body: int) -> None:
-        self._client, self._max_body = client, max_body
+        self._client = client
+        self._max_body = max_body
         self.publish = Combined(partial(self._publish, _PUBLISH))
         self._publish_to_drain = Combined(self._publish_within_headroom)
         self._ceiling: int | None = None  # bytes of memory, while the server is full
@@ -179,7 +180,9 @@ class Publisher:
         if len(m.body) > self._max_body and not m.stored:
             why = f"its body has {len(m.body)} bytes, and the limit is max_body={self._max_body}"
             raise TooLarge(why, name=m.name, message_id=m.message_id)
-        message_id, key, headers = raw(m.message_id), b"" if m.key is None else b"k" + raw(m.key), packed(m.headers)
+        message_id = raw(m.message_id)
+        key = b"" if m.key is None else b"k" + raw(m.key)
+        headers = packed(m.headers)
         pause = b"%d" % math.ceil(m.delay * 1000) if m.delay > 0 else b"0"
         return _key_of(m.name), pause, b"1" if m.kept else b"0", message_id, key, headers, m.body
 

@@ -27,7 +27,8 @@ class Attempts(Generic[Row]):
 
     async def _write(self) -> Pause:
         while self._noted:
-            some, self._noted = list(self._noted.values()), {}
+            some = list(self._noted.values())
+            self._noted = {}
             try:
                 await self._table.store_attempts(some)
             except BrokerError as error:

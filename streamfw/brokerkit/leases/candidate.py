@@ -24,11 +24,16 @@ from streamfw.broker import Subscription
 
 __all__ = ["Candidate", "Member"]
 
-CALM, JOINS_AFTER = 5.0, 1.0  # seconds after a trouble, and after the last change of the subscriptions
-SAMPLE, _SAMPLE_IF_STRAINED = 0.015, 0.1  # seconds between two looks at the subscribers that have messages
+# Seconds after a trouble, and after the last change of the subscriptions.
+CALM = 5.0
+JOINS_AFTER = 1.0
+# Seconds between two looks at the subscribers that have messages.
+SAMPLE = 0.015
+_SAMPLE_IF_STRAINED = 0.1
 # Samples with the same messages that strain. It takes more of them while the process only waits for the server,
 # because the claims of further processes would slow that down even more.
-_SAMPLES, _SERVER_SAMPLES = 3, 21
+_SAMPLES = 3
+_SERVER_SAMPLES = 21
 COMPUTING = 0.1  # seconds in a row that strain, if the process uses most of a core or its timers are late
 
 
@@ -95,7 +100,9 @@ class Candidate:
 
     def seen(self, another_leads: bool, has_others: bool) -> None:
         """Note what the back end has found."""
-        asleep, had_others, self.has_others = self.asleep, self.has_others, has_others
+        asleep = self.asleep
+        had_others = self.has_others
+        self.has_others = has_others
         self.stands_by = another_leads and time.monotonic() >= max(self._strained_until, self.joins_at)
         for member in asleep if not self.stands_by else ():
             member.wake(rescan=True)
@@ -113,7 +120,9 @@ class Candidate:
                 self._timer = asyncio.get_running_loop().call_later(pause, self._sample, now, pause, cpu)
 
     def _sample(self, began: float, pause: float, cpu: float) -> None:
-        watched, self._watched, self._timer = self._watched, {}, None
+        watched = self._watched
+        self._watched = {}
+        self._timer = None
         seconds = time.monotonic() - began
         computes = seconds > pause + 2 * SAMPLE or time.process_time() - cpu > 0.6 * seconds
         self._computing = self._computing + seconds if computes else 0.0

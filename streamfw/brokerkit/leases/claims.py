@@ -49,7 +49,9 @@ class Claims(ABC, Generic[Row]):
         lease: float,
         max_body: int,
     ) -> None:
-        self._table, self._out, self._outcomes = table, out, outcomes
+        self._table = table
+        self._out = out
+        self._outcomes = outcomes
         self._subscription = subscription
         self._name = subscription.name
         self._attempts = subscription.attempts

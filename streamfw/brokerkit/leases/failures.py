@@ -6,7 +6,9 @@ from streamfw.broker import PumpControl
 
 __all__ = ["Failures"]
 
-_WEIGHT, _MANY = 4, 3  # successes that make up for a failure, and failures that are many
+# Successes that make up for a failure, and failures that are many.
+_WEIGHT = 4
+_MANY = 3
 
 
 class Failures:

@@ -26,7 +26,10 @@ class Outcomes(Generic[Row]):
     def __init__(
         self, table: Table[Row], out: OpenRows[Row], keeps_dead: bool, free: Callable[[int, RowId], None]
     ) -> None:
-        self._table, self._out, self._keeps_dead, self._free = table, out, keeps_dead, free
+        self._table = table
+        self._out = out
+        self._keeps_dead = keeps_dead
+        self._free = free
         self.any_lost = False
         # Whether returned rows are available now, and the seconds until the first of the others is due. Both are reset
         # by the source.
@@ -95,7 +98,8 @@ class Outcomes(Generic[Row]):
             if not self.divides or self._table.failure(error) not in ("locked", "slow"):
                 raise
             why = f"the outcome of message {settlements[0].delivery.message_id!r} waits too long: {error}"
-        rows, now = self._rows(settlements), time.monotonic()
+        rows = self._rows(settlements)
+        now = time.monotonic()
         half = len(rows) // 2
         when = now if half else now + 2 * (now - began)  # a single row leaves most of the time to the others
         for part in (rows[:half], rows[half:]):

@@ -44,7 +44,8 @@ class Pace:
             return await attempt()
         pause = reconnect_pause(self.term) if self.failing else self.silence
         first = asyncio.ensure_future(attempt())
-        attempts, self.failing = [first], True
+        attempts = [first]
+        self.failing = True
         try:
             while True:
                 await asyncio.wait(attempts, timeout=pause, return_when=asyncio.FIRST_COMPLETED)

@@ -69,7 +69,11 @@ class Renewer(Generic[Row]):
         lost: Callable[[Sequence[Row]], None],
         look: Callable[[], None],
     ) -> None:
-        self._table, self._out, self._lease, self._lost, self._look = table, out, lease, lost, look
+        self._table = table
+        self._out = out
+        self._lease = lease
+        self._lost = lost
+        self._look = look
         self.trouble = Trouble(table.log, "renewing leases")
         self.outage = Outage(lease)
         self.lapsed: list[Row] = []
@@ -78,7 +82,8 @@ class Renewer(Generic[Row]):
         """Returns the deliveries whose outcomes are being written."""
         self._margin = (1 - VALID_FOR) * lease
         self.turn = max(0.1, lease / 10)
-        self._valid_until, self._looked_at = math.inf, time.monotonic()
+        self._valid_until = math.inf
+        self._looked_at = time.monotonic()
         self._sent = math.inf  # when the renewal that is under way began
         self._tasks = Supervisor()
 
@@ -118,7 +123,8 @@ class Renewer(Generic[Row]):
         pump.claims_valid_for(self._valid_until - now, self._look)
 
     def _lose_overdue(self, pump: PumpControl, by: float) -> None:
-        overdue, self.lapsed = self._out.overdue(by), []
+        overdue = self._out.overdue(by)
+        self.lapsed = []
         if overdue and (self.trouble.text or self._is_slow):
             queued = set(map(id, pump.not_yet_begun()))
             stay = set(map(id, (*pump.at_work(), *self.settling()))) - queued

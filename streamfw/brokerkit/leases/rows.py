@@ -32,7 +32,8 @@ Row = TypeVar("Row", bound="LeasedDelivery")
 _Row = TypeVar("_Row", bound="LeasedDelivery", contravariant=True)
 Version = tuple[str, float | None]  # message id and timestamp
 # A renewal has a tenth of the term; see `term`.
-SHORTEST, LONGEST = 1.0, 86400.0
+SHORTEST = 1.0
+LONGEST = 86400.0
 _MANY = 32  # open rows of one key
 
 

@@ -75,7 +75,10 @@ class TableSource(Source, Generic[Row]):
     candidate: Candidate | None = None
 
     def __init__(self, home: Home, subscription: Subscription, table: Table[Row], lease: float, poll: float) -> None:
-        self._home, self.subscription, self._table, self._poll = home, subscription, table, poll
+        self._home = home
+        self.subscription = subscription
+        self._table = table
+        self._poll = poll
         self.longest_poll = 1.3 * poll
         self._polls = Polls(poll)
         self._is_polling = False  # no wake-up has caused the current claim
@@ -92,7 +95,8 @@ class TableSource(Source, Generic[Row]):
         self._renewer.settling = lambda: [one.delivery for one in self._lost_rows.settling]
         self._broken_lanes: set[Hashable] = set()  # that have lost or returned rows since the last claim
         self._put_back = PutBack(self._store)
-        self._lease, self._has_long_pause = lease, False
+        self._lease = lease
+        self._has_long_pause = False
         self._poll_at = 0.0
         self.isolation = Isolation(self, subscription, self.out, table, self._idle)
         self._reconnection: Reconnection[Row] = Reconnection(self, table, self._lost_rows, self._dropped)
@@ -110,7 +114,8 @@ class TableSource(Source, Generic[Row]):
 
     async def begin(self) -> None:
         """Start renewing. Called once by `Connection.open`."""
-        self._claimer.spared, self._claimer.returned = self._spared, self._wake_for_returned
+        self._claimer.spared = self._spared
+        self._claimer.returned = self._wake_for_returned
         self._claimer.slow = self._renewer.outage.answered
         self._claimer.unanswered.tasks = self._chores
         self._renewer.start(self._chores)
@@ -207,7 +212,8 @@ class TableSource(Source, Generic[Row]):
         if self._stopped and (claimed.deliveries or claimed.suspects):
             await self._claimer.give_back([*claimed.deliveries, *claimed.suspects])
             return ()
-        self.isolation.waiting, self.isolation.recovered = claimed.suspects, claimed.recovered
+        self.isolation.waiting = claimed.suspects
+        self.isolation.recovered = claimed.recovered
         self._timing.claim_ended(claimed.some, claimed.last)
         self._tell_candidate()
         await self._after_claim(claimed)
@@ -446,7 +452,8 @@ class TableSource(Source, Generic[Row]):
             self._outcomes.ready = False
             self.wake()
         if self._outcomes.soonest is not None:
-            after, self._outcomes.soonest = self._outcomes.soonest, None
+            after = self._outcomes.soonest
+            self._outcomes.soonest = None
             self.wake(after)
         if leaves_to_others:
             self._outcomes.released = False
@@ -575,7 +582,8 @@ class TableSource(Source, Generic[Row]):
         """See `Source.due_messages`. A key with open rows here may rightly be passed over."""
         if self._due is None or self._must_wait:
             return ()
-        spared, permits = self._spared(), self.subscription.permits
+        spared = self._spared()
+        permits = self.subscription.permits
         passed: set[str | None] = set(self._awaited_locks)
         if self.subscription.ordered_by is not None or (permits is not None and permits.by_key):
             passed = {*spared.values(), *[row.key for row in self.out.rows.values()]}

@@ -31,7 +31,8 @@ def leading(batch: Sequence[LeasedDelivery], capacity: int, room: int) -> tuple[
     suspicious = [is_suspect(row.recovered) for row in batch]
     if not suspicious or not suspicious[0]:
         return min([*suspicious, True].index(True), max(1, room)), False
-    count, most = 0, capacity
+    count = 0
+    most = capacity
     while count < len(batch) and suspicious[count]:
         most = min(most, together(batch[count].recovered, capacity))
         if count >= most:
@@ -68,8 +69,11 @@ class Isolation(Generic[Row]):
         table: HeldLeases[Row],
         wait: Callable[[float], Awaitable[None]],
     ) -> None:
-        self._source, self._subscription, self._out = source, subscription, out
-        self._table, self._wait = table, wait
+        self._source = source
+        self._subscription = subscription
+        self._out = out
+        self._table = table
+        self._wait = wait
         self.isolator = Isolator(subscription, self, table.log)
         self.waiting: list[Row] = []
         self.recovered = 0

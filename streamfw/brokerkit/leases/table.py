@@ -28,7 +28,11 @@ __all__ = [
 ]
 
 # Kinds of endings. BACK and DEFER return the attempt, and DEFER has a pause.
-RETRY, BACK, DONE, DEAD, DEFER = 1, 2, 3, 4, 5
+RETRY = 1
+BACK = 2
+DONE = 3
+DEAD = 4
+DEFER = 5
 # What a dead letter keeps of headers that cannot be read.
 RAW_HEADERS: Final = "streamfw-raw-headers"
 

@@ -49,7 +49,9 @@ class Unanswered:
     """
 
     def __init__(self, give_back: Callable[[Claim], Awaitable[bool]], term: float, log: Logger) -> None:
-        self._give_back, self._term, self._log = give_back, term, log
+        self._give_back = give_back
+        self._term = term
+        self._log = log
         self.due: dict[Claim, float] = {}
         """When to look for each, by the monotonic clock."""
         self._pauses: dict[Claim, float] = {}
@@ -59,7 +61,8 @@ class Unanswered:
 
     def note(self, claim: Claim) -> None:
         """Note that the answer to a claim was lost."""
-        self.due[claim], self._pauses[claim] = 0.0, retry_pause(self._term)
+        self.due[claim] = 0.0
+        self._pauses[claim] = retry_pause(self._term)
         self._forget(list(self.due)[:-_MOST])
         pause = retry_pause(self._term)
         self.tasks.repeat("looking for unanswered claims", self._look_in_turn, pause, first=pause, retry=pause)

@@ -118,13 +118,17 @@ class DatabaseAdministration(Administration, Retrying, Discarding):
     def __init__(
         self, routes: TableRoutes, standard: StandardQueues, tables: TableQueues, available: Callable[[str], None]
     ) -> None:
-        self._routes, self._standard, self._tables, self._available = routes, standard, tables, available
+        self._routes = routes
+        self._standard = standard
+        self._tables = tables
+        self._available = available
 
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
         """See `Administration.queues`."""
         found = {(one.name, one.group): one for one in await self._standard.statuses()}
         for in_table in await self._tables.statuses(self._routes.readers(subscriptions)):
-            name, group = in_table.name, in_table.group
+            name = in_table.name
+            group = in_table.group
             in_standard = found.get((name, group))
             if in_standard is None:
                 found[name, group] = in_table

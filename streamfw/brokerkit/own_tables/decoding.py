@@ -18,7 +18,8 @@ class RowBodies:
     Raises `TypeError` if rows cannot have this type."""
 
     def __init__(self, annotation: object) -> None:
-        self._strict, self._row = JsonCodec().decoder(annotation), RowType(annotation)
+        self._strict = JsonCodec().decoder(annotation)
+        self._row = RowType(annotation)
         self._bytes = [name for name, field in self._row.fields.items() if field.wanted == {bytes}]
 
     def __call__(self, body: bytes) -> object:

@@ -70,7 +70,8 @@ class TableLetters(DeadLetters):
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`."""
-        done, reasons = 0, []
+        done = 0
+        reasons = []
         for part in self._parts:
             try:
                 done += await part.requeue(message_ids)

@@ -63,7 +63,9 @@ class Lock:
         self.locking = begin(lambda: broke(self))
         self.rows: dict[RowId, TableRow] = {}
         self.endings: list[Ending[TableRow]] = []
-        self.began, self.token, self.open = time.monotonic(), 0, True
+        self.began = time.monotonic()
+        self.token = 0
+        self.open = True
         self.written = False
         self.over = asyncio.Event()
         self.timer: asyncio.TimerHandle | None = None
@@ -92,7 +94,9 @@ class LockedSource(RowSource):
         connections: int,
     ) -> None:
         super().__init__(home, subscription, table, _InLocks(self, rows), lease, poll, max_body)
-        self._plain, self._begin, self._connections = rows, begin, connections
+        self._plain = rows
+        self._begin = begin
+        self._connections = connections
         if isinstance(rows, DueRows):
             self._due = rows
         self._leases = table.leased_until is not None and not subscription.transactional
@@ -131,7 +135,8 @@ class LockedSource(RowSource):
             self._size = self._least  # the next rows may be slow ones
             await lock.locking.drop()
             return rows
-        lock.rows, lock.token = {row.id: row for row in rows}, claim.token
+        lock.rows = {row.id: row for row in rows}
+        lock.token = claim.token
         self._locks[claim.token] = lock
         if self._leases:
             lock.timer = asyncio.get_running_loop().call_later(LONGEST_CLAIM, self._conclude_soon, lock)
@@ -288,7 +293,9 @@ class _InLocks:
     """`Rows` whose statements go to the transactions of their claims while those last."""
 
     def __init__(self, source: LockedSource, plain: Rows) -> None:
-        self._source, self._plain, self.log = source, plain, plain.log
+        self._source = source
+        self._plain = plain
+        self.log = plain.log
 
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
         return await self._source.lock(want, inline, claim, spared)

@@ -21,7 +21,8 @@ class Retries:
     """What one process knows about rows that it has given back. `counts`, `pauses`: the table stores these itself."""
 
     def __init__(self, counts: bool, pauses: bool) -> None:
-        self._counts, self._pauses = counts, pauses
+        self._counts = counts
+        self._pauses = pauses
         self._attempts: dict[RowId, int] = {}
         self._paused: dict[RowId, tuple[float, str | None]] = {}
         self._refusal = ("", 0.0)
@@ -39,7 +40,9 @@ class Retries:
 
     def forget(self) -> None:
         """Forget all rows, because their ids may belong to new ones."""
-        self._attempts, self._paused, self._refusal = {}, {}, ("", 0.0)
+        self._attempts = {}
+        self._paused = {}
+        self._refusal = ("", 0.0)
 
     def pause(self, row: LeasedDelivery, seconds: float) -> None:
         """Keep this process from a row, and from its key if it has a lane."""
@@ -48,7 +51,8 @@ class Retries:
     def refuse(self, row_id: RowId, key: str | None, why: str) -> None:
         """Keep this process for a while from a row that the table refuses, and from this key."""
         until = time.monotonic() + REFUSED
-        self._paused[row_id], self._refusal = (until, key), (why, until)
+        self._paused[row_id] = (until, key)
+        self._refusal = (why, until)
 
     @property
     def trouble(self) -> str | None:

@@ -136,7 +136,8 @@ class TableRoutes:
 
     def mistakes(self, subscription: Subscription) -> Iterator[str]:
         """Yield the names at which a subscriber would miss messages because of a route."""
-        name, dead = subscription.name, subscription.dead_letter
+        name = subscription.name
+        dead = subscription.dead_letter
         if not isinstance(subscription.source, QueueTable) and (table := self.table_of(name)):
             yield f"messages to {name!r} go to table {table.table!r}: subscribe to that QueueTable, or change the route"
         if dead is not None and (table := self.table_of(dead)):

@@ -142,7 +142,8 @@ class FencedRows(ABC):
 
     async def renew(self, rows: Sequence[TableRow]) -> Collection[RowId]:
         """See `HeldLeases.renew`."""
-        rows, untils = [row for row in rows if row.id not in self._settling], []
+        rows = [row for row in rows if row.id not in self._settling]
+        untils = []
         for row in rows if self._by_time else ():
             assert row.leased_at is not None
             first, sent = row.leased_at

@@ -97,7 +97,8 @@ Rule: TypeAlias = Callable[[Reading], Iterator[str]]
 
 
 def _unique_ids(reading: Reading) -> Iterator[str]:
-    table, facts = reading.table, reading.facts
+    table = reading.table
+    facts = reading.facts
     if facts.unique_index(table.ids) is None:
         keys = [index.columns for index in facts.indexes if index.unique and None not in index.columns]
         key = f"; its key is id={tuple(keys[0])!r}" if keys else ""
@@ -198,12 +199,14 @@ def subscriber_mistakes(reading: Reading, log: Logger, tolerated: Collection[Rul
 def body_columns(table: QueueTable, names: Sequence[str], decoder: object) -> tuple[list[str], list[str]]:
     """Return those columns of a table or of its query that make up the body, and the mistakes. Columns that the
     handler ignores are not read."""
-    taken, mistakes = list(dict.fromkeys(names)), list[str]()
+    taken = list(dict.fromkeys(names))
+    mistakes = list[str]()
     if table.payload is not None:
         taken = [name for name in taken if name == table.payload]
         mistakes = [] if taken else [f"query= returns no column {table.payload!r}, which is the payload"]
     elif isinstance(decoder, RowBodies):
-        taken, mistakes = [name for name in taken if decoder.takes(name)], decoder.mistakes(names)
+        taken = [name for name in taken if decoder.takes(name)]
+        mistakes = decoder.mistakes(names)
     repeated = [name for name in taken if names.count(name) > 1]
     return taken, mistakes + [f"query= returns several columns {name!r}: rename one" for name in repeated]
 

@@ -41,7 +41,8 @@ class _RowClaims(Claims[TableRow]):
         max_body: int,
     ) -> None:
         super().__init__(rows, out, outcomes, subscription, lease, max_body)
-        self._rows, self._retries = rows, retries
+        self._rows = rows
+        self._retries = retries
         self._obstacles = 0  # since the last claim that worked
 
     async def _take(self, want: int, inline: int, claim: Claim) -> tuple[list[TableRow], bool]:
@@ -105,7 +106,8 @@ class RowSource(TableSource[TableRow]):
         max_body: int,
     ) -> None:
         super().__init__(home, subscription, rows, lease, poll)
-        self._rows, self._ordered = rows, subscription.ordered_by is not None
+        self._rows = rows
+        self._ordered = subscription.ordered_by is not None
         if isinstance(rows, DueRows):
             self._due = rows
         self._outcomes.ends_late = False

@@ -43,7 +43,10 @@ class PrivateParts:
     """
 
     def __init__(self, library: str, works: str, lost: str, names: Mapping[str, str]) -> None:
-        self.library, self.works, self.lost, self.names = library, works, lost, names
+        self.library = library
+        self.works = works
+        self.lost = lost
+        self.names = names
         self._warned = False
 
     @cached_property

@@ -33,7 +33,9 @@ class SqlAddresses(StoredAddresses):
     """See `StoredAddresses`. `read` and `write` run work, maybe in a caller's transaction."""
 
     def __init__(self, dialect: Dialect, read: _Run, write: _Run) -> None:
-        self._dialect, self._read, self._write = dialect, read, write
+        self._dialect = dialect
+        self._read = read
+        self._write = write
 
     async def used(self, queue: str) -> Sequence[UsedAddress]:
         """See `StoredAddresses.used`."""

@@ -48,7 +48,8 @@ order by 1 desc, m.id limit 1"""
 
 async def read_status(session: Session) -> list[QueueStatus]:
     """See `Administration.queues`."""
-    now, found = await session.now(), list[QueueStatus]()
+    now = await session.now()
+    found = list[QueueStatus]()
     rows = await session.rows(_STATUS, [now] * _STATUS.count("?"))
     for consumer, name, group, seen, count, ready, since, in_work, most_crashes in rows:
         suspects = await session.rows(_CRASHED, [now, consumer]) if (most_crashes or 0) > 1 else ()
@@ -79,7 +80,9 @@ class SqlDeadLetters(DeadLetters):
     """The dead letters in one queue. Each counts once, even if several groups have copies."""
 
     def __init__(self, database: Database, queues: Queues, name: str) -> None:
-        self._database, self._queues, self._name = database, queues, name
+        self._database = database
+        self._queues = queues
+        self._name = name
 
     async def _letters(self, message_ids: Sequence[str] | None) -> Sequence[Sequence[int]]:
         """Return the ids of the rows of each letter that no subscriber has, the oldest first."""
@@ -92,7 +95,8 @@ class SqlDeadLetters(DeadLetters):
             sql = f"select m.id, m.copies, m.message_id {_OF_QUEUE} and {_UNCLAIMED} {among} order by m.id"
             return await session.rows(sql, [self._name, await session.now(), *ids])
 
-        wanted, letters = None if message_ids is None else set(message_ids), dict[int, list[int]]()
+        wanted = None if message_ids is None else set(message_ids)
+        letters = dict[int, list[int]]()
         for row_id, copies, message_id in await self._database.read(work):
             if wanted is None or message_id in wanted:
                 letters.setdefault(copies or row_id, []).append(row_id)
@@ -118,7 +122,8 @@ class SqlDeadLetters(DeadLetters):
 
     async def _take(self, session: Session, letters: Sequence[Sequence[int]]) -> Sequence[tuple[Sequence[int], bytes]]:
         """Lock letters. Return the rows that are still there of each one, and its headers."""
-        ids, found = [row_id for letter in letters for row_id in letter], dict[int, bytes]()
+        ids = [row_id for letter in letters for row_id in letter]
+        found = dict[int, bytes]()
         for some in chunks(ids):
             sql = f"select id, headers from streamfw_message m where id in ({slots(some)}) and {_UNCLAIMED} "
             rows = await session.rows(sql + self._database.dialect.skip_locked, [*some, await session.now()])

@@ -34,7 +34,8 @@ class SqlStandardQueues(StandardQueues):
     """See `StandardQueues`."""
 
     def __init__(self, database: Database, queues: Queues) -> None:
-        self._database, self._queues = database, queues
+        self._database = database
+        self._queues = queues
 
     async def _layout(self, session: Session, name: str, group: str) -> Layout:
         """Return the layout of a group's rows. For a group that does not exist, the layout matches no row."""
@@ -96,7 +97,10 @@ class SqlTableQueues(TableQueues):
         inserts: Inserts,
         layout_of: Callable[[Subscription], Awaitable[OwnLayout]],
     ) -> None:
-        self._database, self._queues, self._inserts, self._layout_of = database, queues, inserts, layout_of
+        self._database = database
+        self._queues = queues
+        self._inserts = inserts
+        self._layout_of = layout_of
 
     async def statuses(self, readers: Sequence[Reader]) -> Sequence[QueueStatus]:
         """See `TableQueues.statuses`."""

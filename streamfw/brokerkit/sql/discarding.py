@@ -23,19 +23,25 @@ class StandardRemoval:
     def __init__(
         self, database: Database, queues: Queues, subscription: Subscription, removal: Removal, layout: Layout
     ) -> None:
-        self._database, self._queues, self._layout = database, queues, layout
-        self._subscription, self._removal = subscription, removal
+        self._database = database
+        self._queues = queues
+        self._layout = layout
+        self._subscription = subscription
+        self._removal = removal
         self._windows = UniqueWindows(database.dialect, subscription.name)
 
     async def portions(self) -> AsyncIterator[Portion]:
         """Remove the messages, the newest first. Yield each portion after its transaction is committed."""
-        layout, removal = self._layout, self._removal
+        layout = self._layout
+        removal = self._removal
         sql = f"select min(id), max(id) from {layout.by_order} where consumer = ?"
         ((first, last),) = await self._database.rows(sql, layout.values)
         await self._windows.read(self._database)
-        where, values = "substr(message_id, 1, ?) = ?", [len(removal.prefix), removal.prefix]
+        where = "substr(message_id, 1, ?) = ?"
+        values = [len(removal.prefix), removal.prefix]
         if removal.message_id is not None:
-            where, values = "message_id = ?", [removal.message_id]
+            where = "message_id = ?"
+            values = [removal.message_id]
         # ``+`` keeps SQLite at the primary key. With the group's index, it would sort all rows for each portion.
         sql = f"select id from {layout.by_id} where id between ? and ? and +consumer = ? and {where} order by id desc"
         while last is not None:
@@ -45,7 +51,8 @@ class StandardRemoval:
             last = found[-1][0] - 1 if len(found) == PORTION else None
 
     async def _remove(self, session: Session, ids: Sequence[int]) -> Portion:
-        dialect, removal = self._database.dialect, self._removal
+        dialect = self._database.dialect
+        removal = self._removal
         among, values = self._layout.among(ids)
         headers = "null" if removal.letter is None else "headers"
         sql = f"select id, message_id, attempts, {headers} from {self._layout.by_id} where {among}"
@@ -63,7 +70,8 @@ class StandardRemoval:
     async def _bury(self, session: Session, rows: Sequence[Record]) -> None:
         letters = []
         for row_id, _, attempts, raw in rows:
-            original, error = header_column.readable(raw), header_column.last_error(raw)
+            original = header_column.readable(raw)
+            error = header_column.last_error(raw)
             headers = self._removal.letter_headers(self._subscription, original, attempts, error)
             letters.append((row_id, header_column.encode(headers)))
         groups = await self._queues.groups(session, self._subscription.dead_letter or "")

@@ -26,7 +26,8 @@ class Inserts:
     """The routes of a broker, and what it knows about their tables. `read_layout` raises `BrokerRefused`."""
 
     def __init__(self, routes: TableRoutes, read_layout: ReadLayout) -> None:
-        self.routes, self.read_layout = routes, read_layout
+        self.routes = routes
+        self.read_layout = read_layout
         self._layouts: dict[QueueTable, tuple[float, OwnLayout]] = {}
 
     async def layout(self, session: Session, table: QueueTable, fresh: float | None = None) -> OwnLayout:
@@ -51,10 +52,12 @@ class Inserts:
             if error.transient:
                 raise
             return [caused(rejected(table, one, str(error)), error) for one in messages]
-        now, answers = await session.now(), list[PublishError | None]()
+        now = await session.now()
+        answers = list[PublishError | None]()
         for message in messages:
             if (answer := refusal(message)) is None and (answer := await _insert(session, layout, message, now)):
-                stale, layout = layout, await self.layout(session, table, time.monotonic() - began)
+                stale = layout
+                layout = await self.layout(session, table, time.monotonic() - began)
                 if layout.facts != stale.facts:  # the table was altered
                     answer = await _insert(session, layout, message, now)
             answers.append(answer)
@@ -71,7 +74,8 @@ async def _insert(session: Session, layout: OwnLayout, message: Outgoing, now: i
 
 async def insert_row(session: Session, layout: OwnLayout, values: Mapping[str, object]) -> str | None:
     """Insert a row. Return why the table refuses it, or None."""
-    row, columns = values or {layout.table.ids[0]: None}, layout.columns
+    row = values or {layout.table.ids[0]: None}
+    columns = layout.columns
     sql = f"insert into {layout.sql} ({', '.join([columns[name].sql for name in row])}) values ({slots(row)})"
     try:
         await session.run(sql, list(row.values()))

@@ -31,9 +31,11 @@ class _Index:
         columns = ["name"] * by_name + ["state"] * by_state
         self.name = "_".join(["streamfw_job_list", *columns])
         if dialect.partial_indexes:
-            self.equal, self.created = columns, "created"
+            self.equal = columns
+            self.created = "created"
         else:
-            self.equal, self.created = [f"listed_{one}" for one in columns], "created" if by_state else "listed"
+            self.equal = [f"listed_{one}" for one in columns]
+            self.created = "created" if by_state else "listed"
         self.rows = _HAS_STATE if by_state else _IS_JOB
 
 
@@ -41,7 +43,9 @@ def list_query(
     dialect: Dialect, columns: str, name: str | None, state: JobState | None, before: Position, limit: int
 ) -> tuple[str, list[object]]:
     """Return the query for a page, and its values."""
-    index, created, key = _Index(dialect, name is not None, state is not None), before[0], before[1].encode()
+    index = _Index(dialect, name is not None, state is not None)
+    created = before[0]
+    key = before[1].encode()
     conditions = [f"{column} = ?" for column in index.equal]
     values: list[object] = [one for one in (name, state) if one is not None]
     if dialect.partial_indexes:
@@ -71,9 +75,11 @@ def task_query(
 ) -> tuple[str, list[object]]:
     """Return the query of `Records.task_positions`, and its values."""
     source, column = _of_tasks(dialect)
-    earlier, position = "(created, id) < (?, ?)", [before[0], before[1].encode()]
+    earlier = "(created, id) < (?, ?)"
+    position = [before[0], before[1].encode()]
     if not dialect.partial_indexes:
-        earlier, position = "(created < ? or created = ? and id < ?)", [before[0], *position]
+        earlier = "(created < ? or created = ? and id < ?)"
+        position = [before[0], *position]
     sql = f"select created, id from {source} {column} = ? and state = ? and {earlier}"
     return f"{sql} order by created desc, id desc limit ?", [task, state, *position, limit]
 

@@ -46,8 +46,11 @@ def _row(one: Record, now: int, held: bool = False) -> Sequence[object]:
 
 def _record(row: Row, now: int) -> Record:
     one = Record(row[0].decode(), *row[1:10])
-    one.tag, one.keep = row[10] and row[10].decode(), row[11] and (row[11] - now) / SECOND
-    one.created, one.changed, one.age = row[12] / SECOND, row[13] / SECOND, (now - row[13]) / SECOND
+    one.tag = row[10] and row[10].decode()
+    one.keep = row[11] and (row[11] - now) / SECOND
+    one.created = row[12] / SECOND
+    one.changed = row[13] / SECOND
+    one.age = (now - row[13]) / SECOND
     if row[14:]:
         one.history, one.input = row[14:]
     return one
@@ -73,7 +76,10 @@ class SqlRecords(Records):
     seals = True
 
     def __init__(self, dialect: Dialect, read: _Run, write: _Run, has_details: bool = False) -> None:
-        self._dialect, self._reading, self._writing, self._has_details = dialect, read, write, has_details
+        self._dialect = dialect
+        self._reading = read
+        self._writing = write
+        self._has_details = has_details
         self._by_id = dialect.indexed("streamfw_job")
         self._by_tag = dialect.indexed("streamfw_job", "streamfw_job_tag")
 
@@ -84,7 +90,9 @@ class SqlRecords(Records):
     async def _read(
         self, session: Session, keys: Sequence[str], lock: str = "", with_input: bool = False
     ) -> dict[str, Record]:
-        found, now, columns = {}, await session.now(), _READ
+        found = {}
+        now = await session.now()
+        columns = _READ
         if self._has_details:
             columns += ", history, input" if with_input else ", history, null"
         for some in chunks([key.encode() for key in sorted(keys)], 900):
@@ -105,7 +113,9 @@ class SqlRecords(Records):
 
     async def _store(self, records: Sequence[Record], replacing: bool) -> dict[str, str | None]:
         async def work(session: Session) -> dict[str, str | None]:
-            now, rows, tags = await session.now(), [], {}
+            now = await session.now()
+            rows = []
+            tags = {}
             stored = await self._locked(session, records, now)
             for one in records:
                 old = stored.get(one.key)
@@ -166,7 +176,8 @@ class SqlRecords(Records):
         """See `Records.cancel`."""
 
         async def work(session: Session) -> bool:
-            now, raw = await session.now(), key.encode()
+            now = await session.now()
+            raw = key.encode()
             cancel = f"set state = 'cancelled', changed = ? where {_OPEN} and"
             if but is None:
                 count = await session.run(f"update {self._by_id} {cancel} id = ?", [now, raw])
@@ -191,7 +202,8 @@ class SqlRecords(Records):
         """See `Records.close`."""
 
         async def work(session: Session) -> bool:
-            now, raw = await session.now(), key.encode()
+            now = await session.now()
+            raw = key.encode()
             usual, later = (now + int(seconds * SECOND) for seconds in (keep, keep_cancelled))
             sql = f"update {self._by_id} set state = case state when 'cancelled' then state else 'done' end, "
             sql += "tag = null, changed = ?, expires = ? where id = ? and expires is null"
@@ -206,7 +218,8 @@ class SqlRecords(Records):
         """See `Records.seal`."""
 
         async def work(session: Session) -> bool:
-            now, tag = await session.now(), record.tag and record.tag.encode()
+            now = await session.now()
+            tag = record.tag and record.tag.encode()
             sql = f"update {self._by_id} set state = ?, tag = ?, value = ?, changed = ?, expires = ? "
             sql += "where id = ? and state = ? and expires is null"
             expires = now + int((record.keep or 0.0) * SECOND)
@@ -220,7 +233,8 @@ class SqlRecords(Records):
         """See `Records.release`."""
 
         async def work(session: Session) -> None:
-            now, raw = await session.now(), key.encode()
+            now = await session.now()
+            raw = key.encode()
             usual, later = (now + int(seconds * SECOND) for seconds in (keep, keep_cancelled))
             sql = f"update {self._by_id} {_RELEASE}, tag = null where id = ? and expires is null"
             if await session.run(sql, [later, usual, final.encode()]):
@@ -304,7 +318,8 @@ class SqlRecords(Records):
         """See `Records.read_listed`."""
 
         async def work(session: Session) -> list[Record]:
-            now, rows = await session.now(), list[Row]()
+            now = await session.now()
+            rows = list[Row]()
             for some in chunks([key.encode() for key in keys], 900):
                 rows += await session.rows(f"select {_LISTED} from {self._by_id} where id in ({slots(some)})", some)
             return [_record(row, now) for row in rows]

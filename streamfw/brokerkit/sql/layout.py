@@ -91,7 +91,10 @@ class Layout:
     """
 
     def __init__(self, dialect: Dialect, table: QueueTable, sql: str, columns: Mapping[str, Column], queue: object):
-        self.dialect, self.table, self.sql, self.columns = dialect, table, sql, columns
+        self.dialect = dialect
+        self.table = table
+        self.sql = sql
+        self.columns = columns
         self.roles: Mapping[str, Column] = {role: columns[name] for role, name in table.roles.items()}
         roles = self.roles
         self.ids = [columns[name].sql for name in table.ids]
@@ -99,7 +102,8 @@ class Layout:
         self.unfinished = " and ".join([roles[role].unset for role in ("done", "dead") if role in roles]) or "1 = 1"
         self.scope, self.values = (f"{roles['queue'].sql} = ?", [queue]) if "queue" in roles else ("1 = 1", [])
         if "queue" in roles and roles["queue"].exact != roles["queue"].sql:  # the first part can use an index
-            self.scope, self.values = f"{self.scope} and {roles['queue'].exact} = ?", [queue, queue]
+            self.scope = f"{self.scope} and {roles['queue'].exact} = ?"
+            self.values = [queue, queue]
         self.mine = self.wanted = f"{self.scope} and {self.unfinished}"
         self.sequence = [roles["order"].sql, *self.ids] if "order" in roles else self.ids
         self.order = ", ".join([roles["priority"].sql, *self.sequence] if "priority" in roles else self.sequence)
@@ -108,7 +112,8 @@ class Layout:
     def use_indexes(self, by_id: str | None, by_order: str | None, outside: str | None = None) -> None:
         """Name the indexes for rows by their id, and for claims. `outside`: see `Dialect.by_ranges`."""
         self._by_ranges = "" if outside is None else self.dialect.by_ranges(outside)
-        self.by_id, self.by_order = self.dialect.indexed(self.sql, by_id), self.dialect.indexed(self.sql, by_order)
+        self.by_id = self.dialect.indexed(self.sql, by_id)
+        self.by_order = self.dialect.indexed(self.sql, by_order)
         self.delete = self.dialect.delete(self.sql, by_id)
 
     def sql_of(self, role: str, otherwise: str = "null") -> str:
@@ -150,6 +155,7 @@ def standard_layout(dialect: Dialect, consumer: int) -> Layout:
 
 async def delete_messages(session: Session, dialect: Dialect, ids: Sequence[int]) -> None:
     """Delete rows of the standard table."""
-    sql, ending = dialect.delete("streamfw_message"), dialect.by_ranges("created")
+    sql = dialect.delete("streamfw_message")
+    ending = dialect.by_ranges("created")
     for some in chunks(ids):
         await session.run(f"{sql} where id in ({slots(some)}){ending}", some)

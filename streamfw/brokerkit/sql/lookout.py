@@ -32,7 +32,9 @@ class Lookout:
     """Wakes those of `readers` that have messages, after `soon` and at the pace of `Polls`."""
 
     def __init__(self, database: Database, readers: Mapping[Neighbour, StandardRows], poll: float) -> None:
-        self._database, self._readers, self._poll = database, readers, poll
+        self._database = database
+        self._readers = readers
+        self._poll = poll
         self._asked = asyncio.Event()
         self._polls = Polls(poll)
         self._free_rows: set[int] = set()  # of the last look
@@ -67,7 +69,8 @@ class Lookout:
         table = self._database.dialect.indexed("streamfw_message", "streamfw_message_next")
 
         async def look(session: Session) -> dict[int, float]:
-            now, waits = await session.now(), dict[int, float]()
+            now = await session.now()
+            waits = dict[int, float]()
             self._free_rows = set()
             for start in range(0, len(consumers), _QUEUES):
                 some = consumers[start : start + _QUEUES]

@@ -39,7 +39,8 @@ class SqlMarks(Marks):
     tagged = True
 
     def __init__(self, database: Database) -> None:
-        self._database, self._dialect = database, database.dialect
+        self._database = database
+        self._dialect = database.dialect
 
     async def _read(self, session: Session, consumer: str, ids: Sequence[str], lock: str = "") -> dict[bytes, _Mark]:
         found: dict[bytes, _Mark] = {}
@@ -105,7 +106,8 @@ class SqlMarks(Marks):
         async def work(session: Session) -> dict[str, float]:
             if name and any(mark.owner != owner for mark in (await self._read(session, "", [name])).values()):
                 raise BrokerRefused(f"a newer process uses the inbox owner {name!r}")
-            now, taken = await session.now(), {}
+            now = await session.now()
+            taken = {}
             marks = await self._locked(session, consumer, ids, now)
             for one in ids:
                 mark = marks[_key(one)]
@@ -173,7 +175,8 @@ class SqlMarks(Marks):
 
     async def expire(self, consumers: Collection[str], age: float, limit: int) -> int:
         """See `Marks.expire`."""
-        removed, keys = await self._remove("expires < ?", [], 0, limit), list(map(as_key, consumers))
+        removed = await self._remove("expires < ?", [], 0, limit)
+        keys = list(map(as_key, consumers))
         if keys:
             where = f"expires is null and made < ? and consumer in ({slots(keys)})"
             removed += await self._remove(where, keys, age, limit)

@@ -38,11 +38,14 @@ class _Statement:
         self.columns: list[str] = []
         match sql.split():
             case ["create", "table", "if", "not", "exists", table, *_]:
-                self.table, self.name = table, table
+                self.table = table
+                self.name = table
             case ["create", "index", index, "on", table, *_]:
-                self.table, self.name = table, index
+                self.table = table
+                self.name = index
             case ["alter", "table", table, "add", column, *_] if column not in _KEYWORDS:
-                self.table, self.name = table, f"{table}.{column}"
+                self.table = table
+                self.name = f"{table}.{column}"
                 self.columns = [one.removesuffix(",") for one in " ".join(sql.split()).split(" add ")[1:]]
             case _:
                 forms = "`create table if not exists T`, `create index I on T` or `alter table T add C`"

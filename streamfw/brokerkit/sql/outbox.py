@@ -41,7 +41,8 @@ class SqlTracked(TrackedMessages):
         self._database = database
 
     async def _add(self, session: Session, broker: str, messages: Sequence[Outgoing], again: float) -> None:
-        now, rows = await session.now(), []
+        now = await session.now()
+        rows = []
         for one in sorted(messages, key=lambda one: one.message_id):
             if mistake := text_mistake(f"{one.message_id}{one.key or ''}{''.join(one.headers)}"):
                 raise BrokerRefused(mistake)
@@ -63,7 +64,8 @@ class SqlTracked(TrackedMessages):
 
     async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
         """See `TrackedMessages.acknowledge`."""
-        sql, rows = "delete from streamfw_tracked where id = ? and receipt = ?", sorted(receipts)
+        sql = "delete from streamfw_tracked where id = ? and receipt = ?"
+        rows = sorted(receipts)
         await self._database.join(lambda session: session.many(sql, [list(map(as_key, one)) for one in rows]))
 
     async def end(self, ids: Sequence[str]) -> None:
@@ -75,7 +77,8 @@ class SqlTracked(TrackedMessages):
         """See `TrackedMessages.overdue`."""
 
         async def work(session: Session) -> list[tuple[str, float]]:
-            now, sql = await session.now(), "select broker, min(due) from streamfw_tracked group by broker"
+            now = await session.now()
+            sql = "select broker, min(due) from streamfw_tracked group by broker"
             return [(broker, (now - due) / SECOND) for broker, due in await session.rows(sql) if due <= now]
 
         return await self._database.read(work)
@@ -114,7 +117,8 @@ class SqlRelays(RelayRegistry, HeldRows):
     """See `RelayRegistry` and `HeldRows`."""
 
     def __init__(self, database: Database, queues: Queues) -> None:
-        self._database, self._queues = database, queues
+        self._database = database
+        self._queues = queues
         self._consumer: int | None = None
 
     async def announce(self, queue: str, relay: KnownRelay, seconds: float) -> None:
@@ -139,7 +143,9 @@ class SqlRelays(RelayRegistry, HeldRows):
         """See `RelayRegistry.look`."""
 
         async def work(session: Session) -> tuple[list[KnownRelay], list[str]]:
-            now, groups, relays = await session.now(), await self._queues.groups(session, queue, create=False), []
+            now = await session.now()
+            groups = await self._queues.groups(session, queue, create=False)
+            relays = []
             sql = "select relay, consumer, since, alive_until from streamfw_relay where queue = ? order by 4 desc"
             for raw, consumer, since, until in await session.rows(sql, [queue]):
                 relay = msgspec.json.decode(raw, type=KnownRelay)
@@ -222,7 +228,8 @@ class SqlRelays(RelayRegistry, HeldRows):
             rows: Sequence[Record] = ()
             while True:
                 known = await session.rows(f"select id, queue from streamfw_consumer where {ranges}", bounds)
-                former, queues = queues, {row[0]: row[1] for row in known if row[1] not in without}
+                former = queues
+                queues = {row[0]: row[1] for row in known if row[1] not in without}
                 if queues.keys() <= former.keys():
                     return sorted((row[0], former[row[1]], row[2]) for row in rows)
                 ends = [self._held_rows(consumer, priority) for consumer in queues for priority in (0, _INDEXED)]
@@ -243,7 +250,8 @@ class SqlRelays(RelayRegistry, HeldRows):
     async def held_keys(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
         """See `HeldRows.held_keys`. A key with the digest of a held one only takes the way through the held queue."""
         table = self._database.dialect.indexed("streamfw_message", "streamfw_message_held")
-        by_digest, found = {_digest(key): key for key in keys}, set[str]()
+        by_digest = {_digest(key): key for key in keys}
+        found = set[str]()
         for consumer in await self._consumers(queues):
             await self._index(consumer)
             held = f"select 1 from {table} where consumer = {consumer:d} and leased_until = k.digest "
@@ -305,7 +313,8 @@ class SqlRelays(RelayRegistry, HeldRows):
 
     async def take_turn(self, name: str, token: int, seconds: float) -> bool:
         """See `HeldRows.take_turn`. A turn is a row among the relays, with its token as the consumer."""
-        key, dialect = as_key(name), self._database.dialect
+        key = as_key(name)
+        dialect = self._database.dialect
 
         async def work(session: Session) -> bool:
             now = await session.now()

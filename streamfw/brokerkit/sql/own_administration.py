@@ -56,14 +56,17 @@ async def _age(
 
 
 async def _status(session: Session, inserts: Inserts, reader: Reader) -> list[QueueStatus]:
-    layout, now = await inserts.read_layout(session, reader.table), await session.now()
-    (free, until), (due, times) = layout.passed("leased_until", now), due_rows(layout, now, reader.ordered)
+    layout = await inserts.read_layout(session, reader.table)
+    now = await session.now()
+    free, until = layout.passed("leased_until", now)
+    due, times = due_rows(layout, now, reader.ordered)
     total = await _count(session, layout, layout.wanted, [])
     unleased = await _count(session, layout, f"{layout.wanted} and {free}", until)
     ready = f"{layout.wanted} and {free} and {due}", [*until, *times]
     waiting = await _count(session, layout, *ready)
     oldest = await _age(session, layout, *ready, ["created", "due", "leased_until"]) if waiting else 0.0
-    delayed, in_work = max(0, unleased - waiting), max(0, total - unleased) if layout.table.form == "lease" else None
+    delayed = max(0, unleased - waiting)
+    in_work = max(0, total - unleased) if layout.table.form == "lease" else None
     found = [
         QueueStatus(
             name=reader.name, group=reader.group, waiting=waiting, delayed=delayed, in_work=in_work, oldest=oldest
@@ -103,8 +106,10 @@ async def _rows(
 
 async def read_rows(session: Session, inserts: Inserts, reader: Reader, limit: int) -> list[Message]:
     """Return the first rows that are not leased, the delayed ones last."""
-    layout, now = await inserts.read_layout(session, reader.table), await session.now()
-    (free, until), (due, times) = layout.passed("leased_until", now), due_rows(layout, now, reader.ordered)
+    layout = await inserts.read_layout(session, reader.table)
+    now = await session.now()
+    free, until = layout.passed("leased_until", now)
+    due, times = due_rows(layout, now, reader.ordered)
     found: list[Message] = []
     for when in (due, f"not ({due})"):
         rest = f"{layout.wanted} and {free} and {when} order by {layout.order_for(reader.ordered)} limit ?"
@@ -122,7 +127,8 @@ def _without_deadline(headers: object) -> object:
 
 async def _reset(session: Session, layout: OwnLayout, ids: Sequence[RowId]) -> int:
     """Make ended rows new again, and return their number."""
-    fresh, (among, parts) = layout.fresh(await session.now()), layout.among(ids)
+    fresh = layout.fresh(await session.now())
+    among, parts = layout.among(ids)
     if (headers := layout.roles.get("headers")) is not None:
         sql = f"select {headers.sql}, {layout.id_list} from {layout.by_id} where {among} and instr({headers.sql}, ?)"
         for record in await session.rows(sql, [*parts, CLEARED[0]]):
@@ -138,7 +144,10 @@ class _CopiedRow:
     """See `CopiedRow`."""
 
     def __init__(self, session: Session, layout: OwnLayout, fields: Mapping[str, RowId]) -> None:
-        self._session, self._layout, self.facts, self.fields = session, layout, layout.facts, fields
+        self._session = session
+        self._layout = layout
+        self.facts = layout.facts
+        self.fields = fields
 
     async def reset(self) -> bool:
         row_id = self._layout.id_of([self.fields.get(column) for column in self._layout.table.ids])
@@ -165,7 +174,10 @@ class DeadRows(DeadLetters):
     """The rows that are marked in the column `dead`. Each call is one transaction."""
 
     def __init__(self, database: Database, queues: Queues, inserts: Inserts, reader: Reader) -> None:
-        self._database, self._queues, self._inserts, self._reader = database, queues, inserts, reader
+        self._database = database
+        self._queues = queues
+        self._inserts = inserts
+        self._reader = reader
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """See `DeadLetters.list`."""
@@ -204,9 +216,11 @@ class DeadRows(DeadLetters):
         """See `DeadLetters.requeue`."""
 
         async def work(session: Session) -> int:
-            (layout, ids), done = await self._chosen(session, message_ids), 0
+            layout, ids = await self._chosen(session, message_ids)
+            done = 0
             for some in chunks(ids, 200):
-                count, (among, parts) = await _reset(session, layout, some), layout.among(some)
+                count = await _reset(session, layout, some)
+                among, parts = layout.among(some)
                 pending = await _count(session, layout, f"{layout.wanted} and {among}", parts)
                 refuse_hidden(layout.table, count - pending)
                 done += count

@@ -38,7 +38,8 @@ class OwnColumn(Column, ABC):
 
     def __init__(self, sql: str, facts: ColumnFacts) -> None:
         super().__init__(sql)
-        self.facts, self.nullable = facts, facts.nullable
+        self.facts = facts
+        self.nullable = facts.nullable
         self._in_seconds = facts.kind in ("integer", "boolean")
         self.step = SECOND if self._in_seconds else 1
 

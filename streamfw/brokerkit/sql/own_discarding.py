@@ -47,8 +47,10 @@ class _RemovedRows(OwnRows):
         return ids[::-1]
 
     async def remove(self, session: Session, ids: Sequence[RowId], removal: Removal) -> Portion:
-        layout, (among, parts) = self.layout, self.layout.among(ids)
-        pending, values = f"{among} and {layout.wanted}", [*parts, *layout.values]
+        layout = self.layout
+        among, parts = self.layout.among(ids)
+        pending = f"{among} and {layout.wanted}"
+        values = [*parts, *layout.values]
         free, until = ("1 = 1", []) if removal.claimed else layout.passed("leased_until", await session.now())
         sql = f"select {selected(layout)} from {layout.by_id} where {pending} and {free} {self._dialect.skip_locked}"
         if removal.letter is None:

@@ -75,7 +75,8 @@ class OwnLayout(Layout):
             names = list((await session.named(sql))[0])
         taken, mistakes = body_columns(self.table, names, decoder)
         self.body = {name: decoder.wanted(name) if decoder else ANY for name in taken}
-        self.order, self.decoder = self.order_for(ordered), decoder
+        self.order = self.order_for(ordered)
+        self.decoder = decoder
         return mistakes
 
     def blame(self, error: Exception) -> str | None:
@@ -89,7 +90,8 @@ class OwnLayout(Layout):
 
     def new_row(self, message: Outgoing, now: int) -> dict[str, object]:
         """Return the values by column for a published message. Raises `Rejected`."""
-        table, roles = self.table, self.roles
+        table = self.table
+        roles = self.roles
         row = {roles[role].facts.name: roles[role].value(role, one, now) for role, one in self._new.items()}
         for name, value in values_of(table, message, self.facts.columns).items():
             try:

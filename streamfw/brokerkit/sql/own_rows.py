@@ -81,7 +81,8 @@ def _whole(layout: Layout) -> list[str]:
 
 def _row_json(layout: OwnLayout, row: Mapping[str, object]) -> bytes:
     """Return a row as a JSON object. Raises `UnicodeEncodeError` for text that is not UTF-8."""
-    columns, fields = layout.columns, {}
+    columns = layout.columns
+    fields = {}
     for name, wanted in layout.body.items():
         fields[name] = columns[name].plain(row[name], wanted) if name in columns else queried_value(row[name], wanted)
     return msgspec.json.encode(fields, enc_hook=encode_date)
@@ -89,7 +90,8 @@ def _row_json(layout: OwnLayout, row: Mapping[str, object]) -> bytes:
 
 def messages_of(layout: Layout, records: Sequence[Record], name: str, claim: Claim) -> list[TableRow]:
     """Return the deliveries for records of `selected`. Only the roles that the table has cost time."""
-    roles, table = layout.roles, layout.table.table
+    roles = layout.roles
+    table = layout.table.table
     ids = [record[-1] for record in records] if len(layout.ids) == 1 else list(map(layout.id_of, records))
     rows: list[TableRow] = [
         SqlRow(
@@ -111,7 +113,8 @@ def messages_of(layout: Layout, records: Sequence[Record], name: str, claim: Cla
 def _take_roles(layout: Layout, row: TableRow, record: Record) -> None:
     message_id, key, attempts, created, headers, priority = record[2:8]
     if message_id not in (None, ""):
-        row.message_id, row.local_id = _text(message_id), False
+        row.message_id = _text(message_id)
+        row.local_id = False
     if key is not None:
         row.key = _text(key)
     if isinstance(attempts, int):
@@ -119,7 +122,8 @@ def _take_roles(layout: Layout, row: TableRow, record: Record) -> None:
     if created is not None:
         row.timestamp = row.due = (layout.roles["created"].time(created) or 0) / SECOND
     if headers and headers != "null":
-        row.raw_headers, row.may_ask = as_bytes(headers), True
+        row.raw_headers = as_bytes(headers)
+        row.may_ask = True
     if isinstance(priority, int):
         row.priority = priority
 
@@ -128,9 +132,11 @@ def _take_body(layout: OwnLayout, row: TableRow, values: Mapping[str, object]) -
     try:
         row.body = _row_json(layout, values) if layout.table.payload is None else as_bytes(values[layout.table.payload])
     except UnicodeEncodeError:
-        row.body, row.fault = b"", "its row has text that is not UTF-8"
+        row.body = b""
+        row.fault = "its row has text that is not UTF-8"
     except OverflowError:
-        row.body, row.fault = b"", "its row has a duration that is out of range"
+        row.body = b""
+        row.fault = "its row has a duration that is out of range"
     except KeyError as error:
         raise _NotQueried(f"table {layout.table.table!r}: query= returns no column {error}") from None
 
@@ -144,7 +150,8 @@ def due_rows(layout: Layout, now: int, ordered: bool, retries_hold_key: bool = T
     due, values = layout.passed("due", now)
     if not ordered or not values:
         return due, values
-    key, outer = layout.sql_of("key"), ", ".join([f"{layout.sql}.{column}" for column in layout.sequence])
+    key = layout.sql_of("key")
+    outer = ", ".join([f"{layout.sql}.{column}" for column in layout.sequence])
     earlier = f"{key} = {layout.sql}.{key} and ({', '.join(layout.sequence)}) < ({outer})"
     if (exact := layout.roles["key"].exact) != key:
         earlier += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
@@ -187,7 +194,8 @@ class OwnRows(SqlRows):
             if (new.facts, new.body) == (old.facts, old.body):
                 raise
         check_lost_columns(new.table, self.layout.body.keys() - new.body.keys(), new.decoder, self._database.log)
-        self.layout, self._selected = new, selected(new)
+        self._selected = selected(new)
+        self.layout = new
         return await action()
 
     async def select(
@@ -217,7 +225,8 @@ class OwnRows(SqlRows):
 
     async def _first_rows(self, session: Session, where: str, values: Sequence[object], most: int) -> Sequence[Record]:
         """An index of MySQL has the rows without a due time first. Those of their priority with one go before them."""
-        layout, due = self.layout, self.layout.roles.get("due")
+        layout = self.layout
+        due = self.layout.roles.get("due")
         if self._ordered or due is None or not due.nullable:
             return await super()._first_rows(session, where, values, most)
         priority = layout.sql_of("priority")
@@ -249,7 +258,8 @@ class OwnRows(SqlRows):
         checked, values = due_rows(layout, now, self._ordered, self._subscription.retries_hold_key)
         if not (self._ordered and values and self._dialect.lock):
             return checked, values
-        (due, times), key = layout.passed("due", now), layout.roles["key"]
+        due, times = layout.passed("due", now)
+        key = layout.roles["key"]
         sql = f"select {key.sql} from {layout.sql} where {layout.mine} and {key.sql} is not null and not {due} limit ?"
         waiting = [one[0] for one in await session.rows(sql, [*layout.values, *times, _MANY])]
         if len(waiting) < _MANY:
@@ -257,13 +267,15 @@ class OwnRows(SqlRows):
                 return due, times
             unchecked, more = self._dialect.not_among(key.exact, keys)
         elif self.passed:
-            unchecked, more = f"{key.exact} in ({slots(self.passed)})", list(self.passed)
+            unchecked = f"{key.exact} in ({slots(self.passed)})"
+            more = list(self.passed)
         else:
             return checked, values
         return f"{due} and case when {unchecked} then 1 else {checked} end", [*times, *more, *values]
 
     async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
-        layout, subscription = self.layout, self._subscription
+        layout = self.layout
+        subscription = self._subscription
         rows = messages_of(layout, records, subscription.name, claim)
         if (due := layout.roles.get("due")) is not None:
             for row, record in zip(rows, records, strict=True):
@@ -297,7 +309,8 @@ class OwnRows(SqlRows):
             row.fault = None
             _take_body(self.layout, row, found[0])
         else:
-            row.body, row.fault = b"", f"query= returns {'several rows' if found else 'no row'} for it"
+            row.body = b""
+            row.fault = f"query= returns {'several rows' if found else 'no row'} for it"
 
     def _update(self, changes: Mapping[str, object]) -> tuple[str, list[object]]:
         """Return an update of those roles that the table has, or empty text."""
@@ -308,7 +321,8 @@ class OwnRows(SqlRows):
 
     def _marks(self, state: str, now: int) -> dict[str, object]:
         """Return the values by role that mark a row as ``done`` or ``dead``."""
-        column, status = self.layout.roles.get(state), self.layout.table.statuses.get(state)
+        column = self.layout.roles.get(state)
+        status = self.layout.table.statuses.get(state)
         marks = {} if column is None else {state: column.mark(now)}
         return marks if status is None else {**marks, "status": status}
 
@@ -320,7 +334,8 @@ class OwnRows(SqlRows):
 
     async def _pending(self, session: Session, endings: Sequence[Ending[TableRow]], lock: str = "") -> set[RowId]:
         """Return the ids of those rows that a claim would take if they were free."""
-        parts, layout = self._unfenced([one.row for one in endings]), self.layout
+        parts = self._unfenced([one.row for one in endings])
+        layout = self.layout
         where = [(f"{one} and {layout.wanted}", [*ids, *layout.values]) for one, ids in parts]
         return await self._ids(session, where, lock)
 
@@ -345,7 +360,8 @@ class OwnRows(SqlRows):
         table = self.layout.table
         if table.on_done is not None:
             return len(await self.write_in(session, [Ending(row, DONE, 0.0, ACK) for row in rows]))
-        count, now = 0, 0 if table.done is None else await session.now()
+        count = 0
+        now = 0 if table.done is None else await session.now()
         counts = table.attempts is not None and not table.deletes
         for attempt in {row.attempt for row in rows} if counts else (0,):
             sql, values = self._finishing(attempt, now)
@@ -356,8 +372,10 @@ class OwnRows(SqlRows):
         return count
 
     async def _end(self, session: Session, kind: int, endings: Sequence[Ending[TableRow]]) -> None:
-        layout, now = self.layout, await session.now()
-        table, copies = layout.table, kind == DEAD and layout.table.copies
+        layout = self.layout
+        now = await session.now()
+        table = layout.table
+        copies = kind == DEAD and layout.table.copies
         own = {DONE: table.on_done, DEAD: table.on_dead, RETRY: table.on_retry, DEFER: table.on_retry}.get(kind)
         alike: dict[tuple[str, tuple[object, ...]], list[RowId]] = {}
         for one in endings:
@@ -420,7 +438,8 @@ class OwnRows(SqlRows):
 
     async def _copy(self, session: Session, one: Ending[TableRow]) -> None:
         """Publish a dead letter with the whole row in a header."""
-        row, layout = one.row, self.layout
+        row = one.row
+        layout = self.layout
         where, values = layout.among([row.id])
         (whole,) = await session.named(f"select * from {layout.sql} where {where}", values)
         told = letter_headers(row, one.outcome, self._subscription.group, self._subscription.dead_letter)

@@ -38,16 +38,20 @@ class PassedKeys:
     """The marks of one source, on a database with one writer. `lasting`: the keys for the next mark."""
 
     def __init__(self, dialect: Dialect, consumer: int) -> None:
-        self._dialect, self.consumer = dialect, consumer
+        self._dialect = dialect
+        self.consumer = consumer
         self._marks: dict[frozenset[object], int] = {}
         self._seen = self._seen_twice = self.lasting = frozenset[object]()
         self._seen_at = 0.0
 
     def behind(self, keys: Collection[object]) -> tuple[str, list[object]]:
         """Note the keys that a claim passes over. Return its condition, with the values."""
-        passed, now = frozenset(keys), time.monotonic()
+        passed = frozenset(keys)
+        now = time.monotonic()
         if now >= self._seen_at + _A_WHILE:
-            self._seen, self._seen_twice, self._seen_at = passed, passed & self._seen, now
+            self._seen_twice = passed & self._seen
+            self._seen = passed
+            self._seen_at = now
         self.lasting = passed & self._seen_twice
         start = self._start(passed)
         return (_BEHIND, [start, self.consumer, self.consumer]) if start else ("1 = 1", [])
@@ -57,7 +61,8 @@ class PassedKeys:
 
     async def mark(self, session: Session) -> None:
         """Make the mark for the lasting keys. The session must see only what is committed."""
-        keys, start = self.lasting, self._start(self.lasting)
+        keys = self.lasting
+        start = self._start(self.lasting)
         other, values = self._dialect.not_among("message_key", keys)
         ((last,),) = await session.rows(_BEFORE_OTHER_KEY.format(other), [start, self.consumer, *values])
         if last > start:

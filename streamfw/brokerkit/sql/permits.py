@@ -27,7 +27,8 @@ class SqlPermits:
     """See `StoredPermits`."""
 
     def __init__(self, database: Database, name: str, group: str, term: float) -> None:
-        self._database, self.term = database, term
+        self._database = database
+        self.term = term
         database.serve(term)
         self._group = f"{name}\0{group}"
         self._keys = [as_key(self._group), new_token()]
@@ -46,7 +47,8 @@ class SqlPermits:
     async def _store(self, session: Session, claim: PermitClaim) -> PermitGrant:
         dialect = self._database.dialect
         await dialect.take_turn(session, self._group)
-        others, now = await session.rows(_OTHERS, self._keys), await session.now()
+        others = await session.rows(_OTHERS, self._keys)
+        now = await session.now()
         grant = _grant(claim, others, now)
         ended = [[self._keys[0], token] for token, _, _, expires in others if expires <= now]
         if (held := claim.used + grant.count) or claim.wanted:
@@ -62,7 +64,8 @@ class SqlPermits:
 
 
 def _grant(claim: PermitClaim, others: Sequence[Record], now: int) -> PermitGrant:
-    taken, awaited = 0, False
+    taken = 0
+    awaited = False
     for _, parts, since, expires in others:
         if expires > now:
             taken += -since if since <= 0 else parts * claim.limit // claim.parts

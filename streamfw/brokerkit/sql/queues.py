@@ -45,7 +45,9 @@ class Queues:
     _create_apart: Callable[[str], Awaitable[Mapping[str, int]]] | None = None
 
     def __init__(self, dialect: Dialect, max_body: int, on_stored: Callable[[Iterable[str]], None]) -> None:
-        self.dialect, self.max_body, self.on_stored = dialect, max_body, on_stored
+        self.dialect = dialect
+        self.max_body = max_body
+        self.on_stored = on_stored
 
     def in_long_transaction(self, write: _Write) -> Self:
         """Return queues that let `write` commit a new queue at once, or other publishers would wait for its row."""
@@ -55,7 +57,8 @@ class Queues:
 
     def name_mistake(self, name: str) -> str:
         """Return why this cannot be the name of a queue or group, or an empty string."""
-        mistake, longest = text_mistake(name), self.dialect.longest_name
+        mistake = text_mistake(name)
+        longest = self.dialect.longest_name
         if not mistake and longest is not None and len(name.encode()) > longest:
             return f"the name {name[:60]!r} has more than {longest} bytes"
         return mistake
@@ -75,7 +78,8 @@ class Queues:
     async def register(self, session: Session, name: str, group: str) -> int:
         """Register a group, and return its id. The first one takes over what was kept."""
         await self.dialect.take_turn(session, name)
-        groups, now = await self.groups(session, name), await session.now()
+        groups = await self.groups(session, name)
+        now = await session.now()
         if (known := groups.get(group, groups.get(""))) is not None:
             await session.run("update streamfw_consumer set grp = ?, seen = ? where id = ?", [group, now, known])
             return known
@@ -155,7 +159,8 @@ class Queues:
                         rows += new
                     else:
                         await session.many(_INSERT, rows)
-                        rows, keys = [], UniqueKeys(session, self.dialect, one.name)
+                        rows = []
+                        keys = UniqueKeys(session, self.dialect, one.name)
                         await keys.request(one, one.unique, content, now, partial(session.many, _INSERT, new))
                 else:
                     error = Unroutable("nobody has subscribed to it", name=one.name, message_id=one.message_id)
@@ -167,7 +172,8 @@ class Queues:
         self, session: Session, groups: Mapping[str, int], rows: Sequence[tuple[object, object]], anew: bool = True
     ) -> None:
         """Copy messages to `groups`. `rows`: their ids and new encoded headers. `anew`: with a new timestamp."""
-        now, values = await session.now() if anew else None, []
+        now = await session.now() if anew else None
+        values = []
         for row_id, headers in rows:
             copies = copies_of(groups)
             values += [(consumer, now, copies, headers, row_id) for consumer in groups.values()]

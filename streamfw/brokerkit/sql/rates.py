@@ -21,7 +21,8 @@ class SqlRates:
     """See `Rates`."""
 
     def __init__(self, database: Database) -> None:
-        self._database, self._dialect = database, database.dialect
+        self._database = database
+        self._dialect = database.dialect
         database.serve(term_of(PERMITS_LEASE))
 
     async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:

@@ -65,7 +65,8 @@ async def read_retries(
 
 async def end_pauses(session: Session, layout: Layout, standard: bool, message_ids: Collection[str]) -> int:
     """See `Retrying.retry_now`."""
-    count, now = 0, await session.now()
+    count = 0
+    now = await session.now()
     for waiting in _waiting(layout, standard, now):
         role, where, values = waiting
         rows = await _rows(session, layout, "", waiting, _ANY_SIZE, 0)

@@ -65,9 +65,14 @@ class SqlRows(FencedRows):
 
     def __init__(self, database: Database, queues: Queues, layout: Layout, subscription: Subscription, lease: float):
         super().__init__("token" not in layout.roles)
-        self._database, self._queues, self.layout, self._subscription = database, queues, layout, subscription
+        self._database = database
+        self._queues = queues
+        self.layout = layout
+        self._subscription = subscription
         self._warned = False
-        self._dialect, self.log, self._lease = database.dialect, database.log, int(lease * SECOND)
+        self._dialect = database.dialect
+        self.log = database.log
+        self._lease = int(lease * SECOND)
         if "leased_until" in layout.roles:  # it must not end before the process thinks so
             self._lease += layout.roles["leased_until"].step
         self._ordered = subscription.ordered_by is not None
@@ -147,9 +152,12 @@ class SqlRows(FencedRows):
         self.passed = await self._held_keys(session, now, spared, ours) if self._ordered else ()
         others, keys = self._of_other_keys(self.passed) if self.passed else ("1 = 1", [])
         # After the leases, because another process may replace one by a due time meanwhile.
-        (ready, times), (free, until) = await self._ready(session, now), layout.passed("leased_until", now)
-        due, of_due = f"{layout.wanted} and {others} and {ready}", [*layout.values, *keys, *times]
-        where, values = f"{due} and {free}", [*of_due, *until]
+        ready, times = await self._ready(session, now)
+        free, until = layout.passed("leased_until", now)
+        due = f"{layout.wanted} and {others} and {ready}"
+        of_due = [*layout.values, *keys, *times]
+        where = f"{due} and {free}"
+        values = [*of_due, *until]
         if self._dialect.lock:
             listed = where, values
             if self._ordered:
@@ -183,7 +191,8 @@ class SqlRows(FencedRows):
         return f"({key.sql} is not null and {foreign})", values
 
     async def _held_keys(self, session: Session, now: int, spared: Spared, ours: Collection[RowId]) -> list[object]:
-        layout, keys = self.layout, set[object]()
+        layout = self.layout
+        keys = set[object]()
         keys.update([layout.roles["key"].of_text(key) for key in spared.values() if key is not None])
         if (until := layout.roles.get("leased_until")) is not None:
             key = layout.sql_of("key")
@@ -215,11 +224,14 @@ class SqlRows(FencedRows):
         A locking scan would see only the later rows of a commit that it meets, and keep locks on rows that it does not
         return. If others have them all, look further.
         """
-        layout, size, tried = self.layout, want, set(spared)
+        layout = self.layout
+        size = want
+        tried = set(spared)
         while True:
             first = await self._first_rows(session, *listed, size + len(tried))
             keys = {row_id: one[0] for one in first if (row_id := layout.id_of(one)) not in tried}
-            ids, found = list(keys)[:size], dict[RowId, Record]()
+            ids = list(keys)[:size]
+            found = dict[RowId, Record]()
             for some in chunks(ids, self._step):
                 if len(found) < want:
                     among, parts = layout.among(some)
@@ -233,7 +245,8 @@ class SqlRows(FencedRows):
             tried.update(ids)
             size *= 8
         self.has_listed_all = len(ids) < size
-        blocked, records = set(), []
+        blocked = set()
+        records = []
         for row_id in ids:  # a row does not overtake a locked one of its key
             if row_id not in found:
                 blocked.add(keys[row_id])
@@ -243,14 +256,15 @@ class SqlRows(FencedRows):
 
     async def lease(self, session: Session, rows: Sequence[TableRow], claim: Claim) -> None:
         """Lease rows that `select` has locked, and count their attempt."""
-        layout, sent = self.layout, time.monotonic()
-        until, column = await session.now() + self._lease, layout.roles["leased_until"]
-        changes, values = f"{self._also_leased}{column.sql} = ?", [column.stored(until)]
+        layout = self.layout
+        sent = time.monotonic()
+        until = await session.now() + self._lease
+        column = layout.roles["leased_until"]
+        changes = f"{self._also_leased}{column.sql} = ?"
+        values = [column.stored(until)]
         if not self._by_time:
-            changes, values = (
-                f"{changes}, {layout.sql_of('token')} = ?",
-                [*values, layout.roles["token"].token(claim.token)],
-            )
+            changes = f"{changes}, {layout.sql_of('token')} = ?"
+            values = [*values, layout.roles["token"].token(claim.token)]
         if attempts := layout.roles.get("attempts"):
             changes += f", {attempts.sql} = {attempts.counted}"
         await self._change(session, f"update {layout.by_id} set {changes}", values, [row.id for row in rows])
@@ -269,7 +283,8 @@ class SqlRows(FencedRows):
         columns = f"{layout.sql_of('key') if self._ordered else 'null'}, {layout.sql_of('attempts')}, {layout.id_list}"
 
         async def work(session: Session) -> list[DueRow]:
-            now, rows = await session.now(), list[DueRow]()
+            now = await session.now()
+            rows = list[DueRow]()
             held: list[object] = list(passed)
             if self._ordered:
                 held = await self._held_keys(session, now, dict(enumerate(passed)), ())
@@ -300,11 +315,13 @@ class SqlRows(FencedRows):
 
     def _fenced(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
         """Yield conditions, with their values, that together select those of these rows that are still ours."""
-        layout, by_fences = self.layout, defaultdict[tuple[int, ...], list[RowId]](list)
+        layout = self.layout
+        by_fences = defaultdict[tuple[int, ...], list[RowId]](list)
         for fences, alike in groupby(rows, _FENCES):
             by_fences[fences] += [row.id for row in alike]
         for fences, ids in by_fences.items():
-            fence, marks = "", []
+            fence = ""
+            marks = []
             if fences:
                 column = layout.roles["leased_until" if self._by_time else "token"]
                 fence = f" and {column.sql} in ({slots(fences)})"
@@ -314,7 +331,8 @@ class SqlRows(FencedRows):
                 yield f"{where} and {layout.unfinished}{fence}", values + marks
 
     async def _ids(self, session: Session, where: Sequence[tuple[str, list[object]]], lock: str = "") -> set[RowId]:
-        layout, found = self.layout, set[RowId]()
+        layout = self.layout
+        found = set[RowId]()
         for condition, values in where:
             sql = f"select {layout.id_list} from {layout.by_id} where {condition} {lock}"
             found.update(map(layout.id_of, await session.rows(sql, values)))
@@ -341,7 +359,8 @@ class SqlRows(FencedRows):
         return await self._database.write(lambda s: self._ids(s, self._unfenced(rows), self._dialect.skip_locked))
 
     async def _renew(self, rows: Sequence[TableRow], untils: Sequence[int]) -> Collection[RowId]:
-        where, layout = list(self._fenced(rows)), self.layout
+        where = list(self._fenced(rows))
+        layout = self.layout
         by_time = defaultdict[int | None, list[RowId]](list)
         for place, row in enumerate(rows):
             by_time[untils[place] if untils else None].append(row.id)

@@ -104,7 +104,9 @@ class StandardRows(SqlRows):
         return rows
 
     async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
-        name, ordered, asking = self._subscription.name, self._ordered, header_column.ASKING
+        name = self._subscription.name
+        ordered = self._ordered
+        asking = header_column.ASKING
         return [
             _StandardRow(
                 name, body, message_id, headers is not None and asking in headers, False, row_id, claim,
@@ -125,14 +127,16 @@ class StandardRows(SqlRows):
 
     async def _end(self, session: Session, kind: int, endings: Sequence[Ending[TableRow]]) -> None:
         if kind == DEAD:
-            name, group = self._subscription.dead_letter or "", self._subscription.group
+            name = self._subscription.dead_letter or ""
+            group = self._subscription.group
             letters = [
                 (one.row.id, header_column.encode(letter_headers(one.row, one.outcome, group, name))) for one in endings
             ]
             await self._queues.copy(session, await self._queues.groups(session, name), letters)
         if kind in (DONE, DEAD):
             return await self._change(session, self.layout.delete, [], [one.row.id for one in endings])
-        now, alike = await session.now(), dict[tuple[object, ...], list[RowId]]()
+        now = await session.now()
+        alike = dict[tuple[object, ...], list[RowId]]()
         delayed: dict[RowId, int] = {}  # the ends of their delays differ, so they cannot share the parameter
         for one in endings:
             times: tuple[int | None, int | None] = -now, None

@@ -62,7 +62,9 @@ class UniqueKeys:
     """The unique keys of one queue, within one transaction."""
 
     def __init__(self, session: Session, dialect: Dialect, name: str) -> None:
-        self._session, self._dialect, self._name = session, dialect, name
+        self._session = session
+        self._dialect = dialect
+        self._name = name
         self._prefix = hashlib.sha256(as_key(name)).digest()[:16]
         self._all = [self._prefix, self._prefix + b"\xff"]  # no UTF-8 begins with that byte
 
@@ -81,7 +83,9 @@ class UniqueKeys:
     ) -> None:
         """Publish to each group for which no message with this key waits, or replace those that do, and set
         `Unique.placed`. `insert` adds a row with this `content` for each group, which is `created` at `now`."""
-        session, dialect, key = self._session, self._dialect, self._prefix + as_key(unique.key)
+        session = self._session
+        dialect = self._dialect
+        key = self._prefix + as_key(unique.key)
         sql = f"insert into streamfw_unique values (?, ?, ?, ?) {dialect.on_conflict(['id'])}"
         await session.many(sql, [(key, "", b"{}", 0)])
         sql = f"select message_id, listed, expires from streamfw_unique where id = ? {dialect.lock}"
@@ -116,7 +120,8 @@ class UniqueKeys:
             await session.many(sql, [(message.message_id, msgspec.json.encode(listed), expires, key)])
 
     async def _rows(self, listed: Mapping[int, str], lock: str = "") -> list[_Row]:
-        table, rows = self._dialect.indexed("streamfw_message"), list[Record]()
+        table = self._dialect.indexed("streamfw_message")
+        rows = list[Record]()
         for some in chunks(list(listed)):
             rows += await self._session.rows(f"select {_COLUMNS} from {table} where id in ({slots(some)}) {lock}", some)
         return [row for row in map(_Row._make, rows) if row.message_id == listed[row.id]]
@@ -124,7 +129,8 @@ class UniqueKeys:
     async def _replace(self, old: _Row, fresh: dict[int, int], message: Outgoing, content: Sequence[object]) -> int:
         """Put a message in the place of the old row, so that frequent replacing does not keep it at the end of a
         backlog. It stays at the end if it might overtake another message of its key. Return the row to delete."""
-        new, delayed = fresh.get(old.consumer), message.delay or old.due or (old.leased_until or 0) > 0
+        new = fresh.get(old.consumer)
+        delayed = message.delay or old.due or (old.leased_until or 0) > 0
         if new is None or delayed or (old.key, old.priority) != (message.key, message.priority):
             return old.id
         if old.key is not None:
@@ -168,7 +174,8 @@ class UniqueKeys:
             sql = "select m.id, m.message_id from streamfw_consumer c join streamfw_message m on m.consumer = c.id "
             found = await self._session.rows(sql + "where queue = ? and message_id = ?", [self._name, message_id])
             listed = {row[0]: row[1] for row in found}
-        rows, now = await self._rows(listed, self._dialect.skip_locked), await self._session.now()
+        rows = await self._rows(listed, self._dialect.skip_locked)
+        now = await self._session.now()
         return [row for row in rows if row.token is None or (row.leased_until or 0) <= now]
 
     async def cancel(self, message_id: str | None, key: str | None) -> bool:
@@ -176,9 +183,11 @@ class UniqueKeys:
         if not (rows := await self._waiting(message_id, key)):
             return False
         await delete_messages(self._session, self._dialect, [row.id for row in rows])
-        where, values = "id >= ? and id < ? and message_id = ?", [*self._all, message_id]
+        where = "id >= ? and id < ? and message_id = ?"
+        values = [*self._all, message_id]
         if key is not None:
-            where, values = "id = ?", [self._prefix + as_key(key)]
+            where = "id = ?"
+            values = [self._prefix + as_key(key)]
         sql = f"select id from streamfw_unique where {where} and expires > 0 {self._dialect.skip_locked}"
         keys = await self._session.rows(sql, values)
         await self._session.many("update streamfw_unique set expires = 0 where id = ?", keys)

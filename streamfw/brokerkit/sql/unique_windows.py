@@ -17,7 +17,8 @@ class UniqueWindows:
     """The open windows of one queue. They are read once, because no index finds the key of a message."""
 
     def __init__(self, dialect: Dialect, name: str) -> None:
-        self._dialect, self._name = dialect, name
+        self._dialect = dialect
+        self._name = name
         self._keys: dict[str, bytes] = {}  # by message id
 
     async def read(self, database: Database) -> Collection[str]:

@@ -43,7 +43,9 @@ class SqlUnit(UnitOfWork):
     open: OpenTransaction
 
     def __init__(self, home: object, database: Database, queues: Queues) -> None:
-        self._home, self._database, self._queues = home, database, queues
+        self._home = home
+        self._database = database
+        self._queues = queues
         self._names: set[str] = set()
         self._over = False
 
@@ -74,7 +76,9 @@ class SqlUnit(UnitOfWork):
         except BaseException:
             await self._close()
             raise
-        self.connection, self.loan, self.watch = self.open.connection, self.open.loan, self.open.watch
+        self.connection = self.open.connection
+        self.loan = self.open.loan
+        self.watch = self.open.watch
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -123,7 +127,8 @@ class _HandlerUnit(SqlUnit):
 
     def __init__(self, source: LeaseSource, deliveries: Sequence[TableRow]) -> None:
         super().__init__(*source.store)
-        self._source, self._rows = source, deliveries
+        self._source = source
+        self._rows = deliveries
         self._held: list[TableRow] = []
         self._gone: list[TableRow] = []
 
@@ -159,7 +164,9 @@ class _HandlerUnit(SqlUnit):
             await super()._close()
         finally:
             self._source.out.held.difference_update([row.id for row in self._held])
-            gone, self._held, self._gone = self._gone, [], []
+            gone = self._gone
+            self._held = []
+            self._gone = []
             if gone and not self.terms.shared:
                 self._source.not_begun(self._rows)
             elif gone:
@@ -187,7 +194,8 @@ class LeaseSource(RowSource):
         lookout_polls: bool = False,
     ) -> None:
         super().__init__(home, subscription, rows.layout.table, rows, lease, poll, queues.max_body)
-        self.rows, self.store = rows, (home, database, queues)
+        self.rows = rows
+        self.store = (home, database, queues)
         self._outcomes.ends_late = isinstance(rows, StandardRows) and not subscription.transactional
         rows.open = self.out.rows
         self._rest_until = 0.0
@@ -198,7 +206,8 @@ class LeaseSource(RowSource):
 
     def _spared(self) -> Spared:
         """Also pass over keys that do not advance. Not over all busy ones, because a claim reads their backlog."""
-        spared, before = super()._spared(), time.monotonic() - _STALLED
+        spared = super()._spared()
+        before = time.monotonic() - _STALLED
         if not self._ordered:
             return spared
         old = takewhile(lambda row: row.leased_at is not None and row.leased_at[1] < before, self.out.rows.values())

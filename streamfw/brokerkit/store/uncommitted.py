@@ -24,7 +24,8 @@ _TEXT: Final = (
 
 def warn_if_closed(connection: Connection) -> None:
     """Watch the transaction that a publish has begun. No event tells its rollback from that of ``close()``."""
-    owner, warning = weakref.ref(connection), weakref.finalize(connection, log.warning, _TEXT.format("connection"))
+    owner = weakref.ref(connection)
+    warning = weakref.finalize(connection, log.warning, _TEXT.format("connection"))
 
     def close() -> None:
         warning()

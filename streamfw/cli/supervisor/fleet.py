@@ -59,7 +59,8 @@ class Fleet:
     """Keeps `count` worker processes of `command` running, from `run` until `drain`."""
 
     def __init__(self, command: Sequence[str], count: int, environ: Mapping[str, str] | None = None) -> None:
-        self._command, self._environ = list(command), environ
+        self._command = list(command)
+        self._environ = environ
         self._slots = [_Slot(self, number) for number in range(1, count + 1)]
         self._workers: set[Worker] = set()
         self._replacing: asyncio.Task[None] | None = None
@@ -188,7 +189,8 @@ class _Slot:
     """One worker and its successors."""
 
     def __init__(self, fleet: Fleet, number: int) -> None:
-        self._fleet, self.number = fleet, number
+        self._fleet = fleet
+        self.number = number
         self.worker: Worker | None = None
         self._has_run = self._is_done = False
         self._successor: Worker | None = None
@@ -197,7 +199,8 @@ class _Slot:
 
     async def keep(self) -> None:
         """Keep a worker running until the fleet drains, or until the worker has found the queues empty."""
-        fleet, loop = self._fleet, asyncio.get_running_loop()
+        fleet = self._fleet
+        loop = asyncio.get_running_loop()
         if self.number > 1:
             await first_of(fleet.one_runs, fleet.draining)
         crashes = 0
@@ -206,11 +209,13 @@ class _Slot:
             try:
                 worker = await self._first_worker()
             except OSError as error:
-                how, fatal = f"cannot be started: {error}", not fleet.one_runs.is_set()
+                how = f"cannot be started: {error}"
+                fatal = not fleet.one_runs.is_set()
             else:
                 worker = await self._until_end(worker)
                 if worker.ran and worker.ended.result() == EMPTY:  # only the others know which messages they put back
-                    self.worker, self._is_done = None, True
+                    self.worker = None
+                    self._is_done = True
                     _fulfil(self._take_wish(), True)
                     return
                 if fleet.draining.is_set():
@@ -251,7 +256,8 @@ class _Slot:
             self._successor.drain()
 
     def _take_wish(self) -> asyncio.Future[bool] | None:
-        wish, self._wish = self._wish, None
+        wish = self._wish
+        self._wish = None
         self._wished.clear()
         return wish
 

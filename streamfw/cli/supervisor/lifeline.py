@@ -78,7 +78,8 @@ class Lifeline:
     def attach(self, loop: asyncio.AbstractEventLoop, stop: Callable[[str], None]) -> None:
         """See `streamfw.app.process.Tie`."""
         with self._lock:
-            self._loop, self._stop = loop, stop
+            self._loop = loop
+            self._stop = stop
 
     def started(self) -> None:
         """Report that the app runs, and how long a drain may take."""

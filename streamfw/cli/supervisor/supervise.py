@@ -61,7 +61,8 @@ class _Remote:
     """The workers of a parent, for the server's thread. Their parent has its own event loop."""
 
     def __init__(self, processes: Processes) -> None:
-        self._processes, self._loop = processes, asyncio.get_running_loop()
+        self._processes = processes
+        self._loop = asyncio.get_running_loop()
 
     async def reports(self) -> Mapping[str, Report]:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._processes.reports(), self._loop))

@@ -32,7 +32,8 @@ class Worker:
     """A worker process. `ended` is a task that returns its exit code. `ran`: whether its app runs or has run."""
 
     def __init__(self, process: Process, reader: asyncio.StreamReader, lifeline: asyncio.StreamWriter) -> None:
-        self._process, self._lifeline = process, lifeline
+        self._process = process
+        self._lifeline = lifeline
         self._loop = asyncio.get_running_loop()
         self._runs = asyncio.Event()
         self._patience = GRACE  # seconds for a worker that does not run yet; later it sends its own limit

@@ -86,7 +86,8 @@ class MemoryOffsets(OffsetStore):
 
 class _InMemory(Bookmark):
     def __init__(self, shared: MemoryOffsets, place: Place) -> None:
-        self._shared, self._place = shared, place
+        self._shared = shared
+        self._place = place
 
     async def take(self) -> int | None:
         self._shared.takers[self._place] = self

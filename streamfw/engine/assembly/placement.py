@@ -136,7 +136,8 @@ def run_elsewhere(offload: Offload, d: Declaration, codec: Codec, compiled: Comp
 
 
 def _target_of(d: Declaration, codec: Codec, compiled: Compiled) -> Target:
-    raw, position = compiled.raw_body, None
+    raw = compiled.raw_body
+    position = None
     if raw is not None and signature_of(d.handler).parameters[raw].kind is not inspect.Parameter.KEYWORD_ONLY:
         position = list(compiled.arguments).index(raw)
     return Target(
@@ -152,7 +153,8 @@ def _target_of(d: Declaration, codec: Codec, compiled: Compiled) -> Target:
 
 def import_mistake(handler: Callable[..., Any]) -> str | None:
     """Return why another process cannot import `handler`, or None."""
-    module, name = getattr(handler, "__module__", None), getattr(handler, "__qualname__", None)
+    module = getattr(handler, "__module__", None)
+    name = getattr(handler, "__qualname__", None)
     if not module or not name:
         return f"{handler!r} has no name to import"
     if "<lambda>" in name:

@@ -34,7 +34,8 @@ async def change_waiting(
     message was found. Either `message_id` or `unique_key` names the message. `unit`: the transaction of ``using=``."""
     if (message_id is None) == (unique_key is None):
         raise ValueError("which message? Give message_id= or unique_key=")
-    message_id, unique_key = _as_text("message_id", message_id), _as_text("unique_key", unique_key)
+    message_id = _as_text("message_id", message_id)
+    unique_key = _as_text("unique_key", unique_key)
     if destination.routes and (table := destination.routes.table_of(name)) is not None:
         raise Unsupported(f"the messages of {name!r} are rows of table {table.table!r}: change them with SQL")
 

@@ -211,7 +211,8 @@ class PublishPath:
         has_errors = len(messages) < len(answers)
         for place, answer in zip(places, await self.send_all(messages), strict=True):
             if answer is not None:
-                answers[place], has_errors = answer, True
+                answers[place] = answer
+                has_errors = True
         if has_errors:
             self.refusals.note("publish_many", name, answers)
         if messages and self._jobs is not None and name in self._jobs.names:

@@ -87,8 +87,10 @@ class Preparer:
     def check(self, message: Outgoing) -> None:
         """Raise `Rejected` for a message that the broker can never take."""
         destination = self._destination
-        capabilities, broker = destination.capabilities, f"broker {destination.broker!r}"
-        why, kind = "", Rejected
+        capabilities = destination.capabilities
+        broker = f"broker {destination.broker!r}"
+        why = ""
+        kind = Rejected
         if self._routes.has_tables and (table := self._routes.table_of(message.name)) is not None:
             check_message(table, message)
         if message.priority and not capabilities.priorities:
@@ -103,7 +105,8 @@ class Preparer:
             if not capabilities.tombstones:
                 why = f"a tombstone: {broker} keeps no keys that it could delete"
         elif capabilities.max_body is not None and len(message.body) > capabilities.max_body:
-            why, kind = f"{len(message.body)} bytes; {broker} takes at most {capabilities.max_body}", TooLarge
+            why = f"{len(message.body)} bytes; {broker} takes at most {capabilities.max_body}"
+            kind = TooLarge
         if why:
             raise kind(why, name=message.name, message_id=message.message_id)
 

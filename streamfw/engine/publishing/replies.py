@@ -64,12 +64,16 @@ class ReplyInbox:
         reachability: Reachability,
         solo: Solo,
     ) -> None:
-        self._reachability, self._solo = reachability, solo
-        self.broker, self.address = broker, f"{REPLY_PREFIX}{member}"
+        self._reachability = reachability
+        self._solo = solo
+        self.broker = broker
+        self.address = f"{REPLY_PREFIX}{member}"
         self.late = 0
         self._member = member.encode()
         self._route = {REPLY_TO: self.address}  # the headers that lead a reply here
-        self._connection, self._capabilities, self._failed = connection, capabilities, failed
+        self._connection = connection
+        self._capabilities = capabilities
+        self._failed = failed
         self._waiting: dict[str, asyncio.Future[Message]] = {}
         self._opening = asyncio.Lock()
         self._pump: Pump | None = None

@@ -33,7 +33,9 @@ from .unheard import judged, judged_all
 
 __all__ = ["Transmitter", "send"]
 
-FEW, WAITING, WAITING_BYTES = 100, 100_000, 256 * 1024 * 1024
+FEW = 100
+WAITING = 100_000
+WAITING_BYTES = 256 * 1024 * 1024
 """At most `WAITING` messages, with `WAITING_BYTES` of bodies, may wait for a broker's answer. The bodies of the first
 `FEW` do not count. Without these limits, a slow or unreachable server would fill the memory of its publishers."""
 AT_ONCE = 1000

@@ -19,7 +19,8 @@ class RunningComponents:
     """Starts and ends components. `failed` is called with the error of one that cannot go on."""
 
     def __init__(self, components: Sequence[Component], failed: Callable[[BaseException], None]) -> None:
-        self._components, self._failed = components, failed
+        self._components = components
+        self._failed = failed
         self._begun: list[Component] = []
         self._tasks: dict[asyncio.Task[None], Component] = {}
         self._runs = Supervisor()  # not that of the component, which may also run in another app

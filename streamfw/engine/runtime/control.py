@@ -43,8 +43,12 @@ class Control:
         self.source: object = None  # set by `Pump.open`
         self.source_crowded: str | None = None
         self.waits_for_share = False
-        self._plan, self._life, self._flow, self._handover = plan, life, flow, handover
-        self._pool, self._counters = flow.worker_pool, flow.counters
+        self._plan = plan
+        self._life = life
+        self._flow = flow
+        self._handover = handover
+        self._pool = flow.worker_pool
+        self._counters = flow.counters
         # The parts implement these methods themselves. Binding them here saves a call each time.
         self.hold = holds.hold
         self.quiesce = holds.quiesce

@@ -50,7 +50,9 @@ class Flow:
     """
 
     def __init__(self, plan: Plan, life: Life, log: SubscriberLog) -> None:
-        self._plan, self._life, self._log = plan, life, log
+        self._plan = plan
+        self._life = life
+        self._log = log
         self.counters = Counters()
         self.troubles = Troubles(log)
         self.retries = KnownRetries(plan.clock)
@@ -116,7 +118,8 @@ class Flow:
         self.counters.lost += len(errors)
         self.counters.settled -= len(errors)
         self.counters.acked -= acknowledgements
-        text, first = "%d settlements came too late, the first: %s", errors[0]
+        text = "%d settlements came too late, the first: %s"
+        first = errors[0]
         self._log(logging.WARNING, text, len(errors), first, message=first.delivery, error=first)
 
     # -- reports of the workers

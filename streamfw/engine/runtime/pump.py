@@ -56,9 +56,14 @@ class Pump:
         self.log = SubscriberLog(plan.where, plan.subscription)
         self._life = life = Life(failed)
         flow = Flow(plan, life, self.log)
-        self.counters, self.troubles, self.retries = flow.counters, flow.troubles, flow.retries
-        self.lanes, self.worker_pool, self.settler = flow.lanes, flow.worker_pool, flow.settler
-        self.room, self.prefetch = flow.room, flow.room.prefetch
+        self.counters = flow.counters
+        self.troubles = flow.troubles
+        self.retries = flow.retries
+        self.lanes = flow.lanes
+        self.worker_pool = flow.worker_pool
+        self.settler = flow.settler
+        self.room = flow.room
+        self.prefetch = flow.room.prefetch
         # A source with positions keeps a limit by key only by owning the key's partition, as it keeps an order.
         limits_keys = plan.limiter is not None and plan.limiter.counts_running_by_key
         by_key = limits_keys and plan.capabilities.settlement == "positional"
@@ -67,7 +72,8 @@ class Pump:
         self._surplus = surplus = Surplus(plan, life, flow)
         self._fetcher = Fetcher(plan, life, flow, surplus, Reopener(plan, life, flow, holds), self.handover)
         self.control = Control(plan, solo or Solo(), life, flow, holds, surplus, self.handover)
-        self.pause, self.resume = holds.pause, holds.resume
+        self.pause = holds.pause
+        self.resume = holds.resume
         self.stall = Stall(self._progress)
         self.unstarted = Unstarted(plan, flow)
         self._examiner = Examiner(plan, life, flow, self._fetcher, self.control, self.stall)

@@ -86,10 +86,17 @@ class Settler:
         self._ready = ready
         self._passes_on = passes_on
         self._source_buries = source_buries
-        self._reachability, self._recorder = reachability, recorder
-        self._done, self._to_settle, self._nap, self._retry = done, to_settle, Signal(), Signal()
-        self._settled, self._errors, self._may_wait = settled, errors, may_wait
-        self._dead_letter, self._trouble = dead_letter, trouble
+        self._reachability = reachability
+        self._recorder = recorder
+        self._done = done
+        self._to_settle = to_settle
+        self._nap = Signal()
+        self._retry = Signal()
+        self._settled = settled
+        self._errors = errors
+        self._may_wait = may_wait
+        self._dead_letter = dead_letter
+        self._trouble = trouble
         self._clock = clock  # not the loop's clock, because uvloop counts in milliseconds
         self._drained = False
         self._burials = Supervisor()
@@ -139,7 +146,8 @@ class Settler:
             self._to_settle.set()
 
     async def run(self, source: Source) -> None:
-        done, clock = self._done, self._clock
+        done = self._done
+        clock = self._clock
         settled_at = -math.inf
         pace = 0.0
         while True:
@@ -161,7 +169,8 @@ class Settler:
                 await self._nap.wait_for(rest)
             group = done[:]
             done.clear()  # always the same list, because workers keep its append
-            not_acked, self.not_acked = self.not_acked, 0
+            not_acked = self.not_acked
+            self.not_acked = 0
             if self._passes_on:
                 group, not_acked = self._pass_on(group)
                 if not group:

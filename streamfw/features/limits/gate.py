@@ -75,7 +75,10 @@ class Gate:
 
     def __init__(self, limit: Limit, key: str | None = None, stored: bool = False) -> None:
         self.lease = Lease() if stored and limit.per is None else None
-        self.limit, self.count, self.key, self.stored = limit, limit.count, key, stored or limit.is_shared_rate
+        self.limit = limit
+        self.count = limit.count
+        self.key = key
+        self.stored = stored or limit.is_shared_rate
         self.time_slice: TimeSlice | None = None
         self._running = self.reserved = 0
         self.begins: deque[float] = deque()  # within the last `per` seconds

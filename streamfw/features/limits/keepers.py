@@ -89,16 +89,23 @@ class LimitUse:
     def __init__(
         self, d: Declaration, capabilities: Capabilities, brokers: Mapping[str, Broker], store: str | None
     ) -> None:
-        self._where, self._limits, self._brokers = d.where, limits_of(d.limit), brokers
-        broker, kinds = brokers[d.broker], capabilities.limits
+        self._where = d.where
+        self._limits = limits_of(d.limit)
+        self._brokers = brokers
+        broker = brokers[d.broker]
+        kinds = capabilities.limits
         own = broker.offers(RateStore)
         if store is not None and broker.process_local and not brokers[store].process_local:
-            own, kinds = False, frozenset()  # other processes have other memory
+            # Other processes have other memory.
+            own = False
+            kinds = frozenset()
         self._lacking = {limit.kind for limit in self._limits if limit.kind is not None and limit.kind not in kinds}
         self._named = [limit for limit in self._limits if limit.store is not None]
         self._keeper = self._named[0].store if self._named else d.broker if own else store
         self._reserves = own and "group" in kinds and broker.offers(PermitStore)
-        self._handler, self._broker, self._store = id(d.handler), d.broker, store
+        self._handler = id(d.handler)
+        self._broker = d.broker
+        self._store = store
 
     def limiter(
         self, connection: Callable[[str], Connection], of_app: Mapping[tuple[int, int], SharedLimit]

@@ -46,7 +46,10 @@ _INTERRUPTED = 0.05  # seconds until a message whose worker had to stop waiting 
 _MANY = 1000  # keys from which unused ones are looked for
 _CALLED = 1.0  # seconds after which a resumed message may have left the process, so the next one is resumed
 _SOON = 0.25  # seconds of work whose keys are reserved together
-_AWAY, _LONGEST_AWAY, _APART = 1.0, 300.0, 0.005  # seconds; see `Limiter.send_away`
+# seconds; see `Limiter.send_away`.
+_AWAY = 1.0
+_LONGEST_AWAY = 300.0
+_APART = 0.005
 _INSTANT = 1e-6  # the shortest timer
 
 
@@ -71,7 +74,8 @@ class Limiter:
         self, limits: Sequence[Limit], reservations: Reservations | None = None, in_store: Collection[LimitKind] = ()
     ) -> None:
         self._shared = reservations.shared if reservations is not None else {}
-        limits, self._in_store = _strictest(limits, self._shared), in_store
+        limits = _strictest(limits, self._shared)
+        self._in_store = in_store
         self._of_keys = [limit for limit in limits if limit.by == "key"]
         self._gates = [Gate(limit, None, self._is_stored(limit)) for limit in limits if limit.by is None]
 
@@ -142,7 +146,9 @@ class Limiter:
     ) -> None:
         """Begin. `resume` continues with a message that waits. It returns False if the message is gone. `upcoming`
         returns the messages that workers take next."""
-        self._resume, self._upcoming, self._open = resume, upcoming, True
+        self._resume = resume
+        self._upcoming = upcoming
+        self._open = True
         if self._stored is not None:
             self._stored.start(owner or Supervisor(), self._wake)
         self.deadline = math.inf
@@ -178,7 +184,8 @@ class Limiter:
     def interrupt(self, close: bool = False) -> None:
         """Let no worker wait, because the pump is held. `close`: nor later ones."""
         self._open = not close
-        line, self._line = self._line, OrderedDict()
+        line = self._line
+        self._line = OrderedDict()
         for waiting in line:
             waiting.set()
 
@@ -204,7 +211,8 @@ class Limiter:
         """Return whether all messages of `send_away` are due again. Ask only when their settlements are stored, because
         a pause begins then."""
         now = time.monotonic()
-        self._all_back_at, self._new_pause = max(self._all_back_at, now + self._new_pause), 0.0
+        self._all_back_at = max(self._all_back_at, now + self._new_pause)
+        self._new_pause = 0.0
         return now >= self._all_back_at
 
     def _count_away(self, pause: float) -> None:
@@ -239,7 +247,8 @@ class Limiter:
     @property
     def in_use(self) -> int:
         """See `Permits.in_use`."""
-        now, total = asyncio.get_running_loop().time(), self.total or 0
+        now = asyncio.get_running_loop().time()
+        total = self.total or 0
         return max(
             (math.ceil(gate.used(now) * total / gate.limit.count) for gate in self._gates if gate.limit.kind), default=0
         )
@@ -384,7 +393,8 @@ class Limiter:
         while pause <= 0 and key.parked:
             _, message = key.parked.popitem(last=False)
             if self._resume(message):
-                key.called, pause = message, _CALLED
+                key.called = message
+                pause = _CALLED
         self._call_in(key, pause)
 
     def _call_in(self, key: _Key, pause: float) -> None:
@@ -475,7 +485,8 @@ def limited(call: Call, limiter: Limiter, batch: bool) -> Call:
     """Return `call` within these limits. The time limit of the handler does not include the wait."""
 
     async def call_within_limits(message: Any) -> Any:
-        slot, single = SLOT.get(), None if batch else message
+        slot = SLOT.get()
+        single = None if batch else message
         slot.wait()
         if not await limiter.enter(single, slot):
             return NotYet(_INTERRUPTED if batch else limiter.park(message))

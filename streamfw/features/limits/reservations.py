@@ -107,11 +107,15 @@ class Reservations:
         shared: Mapping[int, SharedLimit] | None = None,
         broker: Callable[[], Connection] | None = None,
     ) -> None:
-        self._where, self._store, self.shared, self.broker = where, store, shared or {}, broker
+        self._where = where
+        self._store = store
+        self.shared = shared or {}
+        self.broker = broker
         self._permits: StoredPermits | None = None
         self._parts = 0  # see `PermitClaim`
         self._all_stored = False
-        self._member, self._scope = os.urandom(8).hex(), ""
+        self._member = os.urandom(8).hex()
+        self._scope = ""
         self._rates: Rates | None = None
         self._valid = _VALID
         self.asked: list[Sequence[Gate]] = []
@@ -147,7 +151,8 @@ class Reservations:
                 raise
             text = "%s: its rate is not stored, and starts anew after a restart or when another process takes over: %s"
             logger.warning(text, self._where, error)
-            self._rates, self._all_stored = None, False
+            self._rates = None
+            self._all_stored = False
         if self._rates is None and self.shared:
             self._rates = next(iter(self.shared.values())).rates
         return self._rates is not None
@@ -178,7 +183,8 @@ class Reservations:
             if gate.limit.per is not None:
                 gate.time_slice = TimeSlice()
             elif not gate.stored:
-                gate.stored, gate.lease = True, Lease(in_broker=True)
+                gate.stored = True
+                gate.lease = Lease(in_broker=True)
         return True
 
     def _scope_of(self, limit: Limit) -> str:
@@ -298,7 +304,8 @@ class Reservations:
         assert self._permits is not None
         clock = asyncio.get_running_loop().time
         sent = clock()
-        used, term = gate.used(sent), self._permits.term
+        used = gate.used(sent)
+        term = self._permits.term
         valid = min(self._valid + self._renewal_of(lease), VALID_FOR * term)
         wanted = _wanted(lease, more)
         if lease.keeps_spares(sent):
@@ -325,17 +332,20 @@ class Reservations:
         sent = clock()
         claims = [self._claims(gate, sent, more) for gate, more in gates]
         for gate, _ in gates:
-            gate.reserved, gate.reserved_until = 0, -math.inf
+            gate.reserved = 0
+            gate.reserved_until = -math.inf
         grants = iter(await rates.reserve(scope, self._member, [one for own in claims for one in own]))
         now = clock()
         for (gate, more), own in zip(gates, claims, strict=True):
             grant, *waiting = (next(grants) for _ in own)
             if gate.lease is not None:
-                used, wanted = sum(own[0].counts), own[0].wanted
+                used = sum(own[0].counts)
+                wanted = own[0].wanted
                 self._note_permits(gate, gate.lease, used, wanted, grant.count, sent, self._valid, more)
                 gate.lease.contended = any(one.pause > 0 for one in waiting)
             elif grant.count:
-                gate.reserved, gate.reserved_until = grant.count, sent + self._valid
+                gate.reserved = grant.count
+                gate.reserved_until = sent + self._valid
             elif more:
                 freed = gate.begins[0] + (gate.limit.per or 0) if gate.begins else math.inf
                 gate.refused_until = min(now + grant.pause, now + _ASK_AGAIN, freed)
@@ -346,7 +356,9 @@ class Reservations:
     def _note_permits(
         self, gate: Gate, lease: Lease, used: int, wanted: int, granted: int, sent: float, valid: float, more: bool
     ) -> None:
-        lease.permits, lease.renewed_at, lease.fresh = used + granted, sent, True
+        lease.permits = used + granted
+        lease.renewed_at = sent
+        lease.fresh = True
         usable = bool(wanted and lease.permits)  # otherwise waiting processes get those that handlers free
         if usable:
             gate.reserved_until = sent + valid
@@ -370,9 +382,12 @@ class Reservations:
             return [claim]
         if (lease := gate.lease) is None:
             return [self._claim(gate, now, more)]
-        name, used = _digest(self._scope_of(gate.limit), "running", gate.key), gate.used(now)
-        wanted, term = _wanted(lease, more), term_of(LEASE)
-        room, lasts = gate.limit.count - used, self._valid + term
+        name = _digest(self._scope_of(gate.limit), "running", gate.key)
+        used = gate.used(now)
+        wanted = _wanted(lease, more)
+        term = term_of(LEASE)
+        room = gate.limit.count - used
+        lasts = self._valid + term
         claims = [RateClaim(name=name, room=int(room), wanted=wanted, lasts=lasts, counts=[used], seconds=[term])]
         # The permit of a lock often goes back just before the next claim, which must know whose turn it is.
         if lease.waits or (lease.permits and (more or used or isinstance(gate.limit, NamedLimit))):
@@ -380,7 +395,9 @@ class Reservations:
         return claims
 
     def _claim(self, gate: Gate, now: float, more: bool) -> RateClaim:
-        limit, used, per = gate.limit, gate.used(now), float(gate.limit.per or 0)
+        limit = gate.limit
+        used = gate.used(now)
+        per = float(gate.limit.per or 0)
         ahead = min(used, limit.count // 10, gate.count - used) if now < gate.reserved_until else 0
         step = math.ceil(used / _STEPS) or 1
         ends = range(used, 0, -step)  # each group of begins counts as long as its last one
@@ -415,7 +432,8 @@ def _note_time_slice(
 ) -> None:
     poll = _poll_of(gate.limit)
     if time_slice.over:
-        time_slice.over, time_slice.look_at = False, now + _TURN
+        time_slice.over = False
+        time_slice.look_at = now + _TURN
         gate.refused_until = now + 1.5 * poll
         return
     if not grant.count:
@@ -424,7 +442,8 @@ def _note_time_slice(
         if waiting or not time_slice.waits:
             time_slice.look_at = now + poll / 2
     elif waiting or time_slice.waits:
-        time_slice.over, time_slice.look_at = not time_slice.waits and waiting[0].pause > 0, now + _TURN
+        time_slice.over = not time_slice.waits and waiting[0].pause > 0
+        time_slice.look_at = now + _TURN
     time_slice.waits = not grant.count
 
 

@@ -84,8 +84,10 @@ class Every(Schedule):
     def __init__(
         self, seconds: float, missed: Missed = "once", overlap: Overlap = "allow", identity: str | None = None
     ) -> None:
-        self.seconds, self.missed = seconds, missed
-        self.overlap, self.identity = overlap, identity
+        self.seconds = seconds
+        self.missed = missed
+        self.overlap = overlap
+        self.identity = identity
 
     def after(self, last: float) -> float:
         """See `Schedule.after`."""
@@ -127,8 +129,11 @@ class Cron(Schedule):
         identity: str | None = None,
     ) -> None:
         self.names_zone = tz is not NO_ZONE
-        self.expression, self.tz, self.missed = expression, tz if self.names_zone else "UTC", missed
-        self.overlap, self.identity = overlap, identity
+        self.expression = expression
+        self.tz = tz if self.names_zone else "UTC"
+        self.missed = missed
+        self.overlap = overlap
+        self.identity = identity
 
     def local(self, moment: float) -> datetime:
         """See `Schedule.local`."""

@@ -71,12 +71,14 @@ class Scheduler(Component):
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
-        self._app, self._ending = app, asyncio.Event()
+        self._app = app
+        self._ending = asyncio.Event()
         self._skew = asyncio.get_running_loop().time() - time.monotonic()
         await asyncio.gather(*map(self._define, self._scheduled))
 
     async def _define(self, one: Scheduled) -> None:
-        rule, store = " ".join(one.schedule.name.split()), ScheduleStore.of(self._app.connection(one.broker))
+        rule = " ".join(one.schedule.name.split())
+        store = ScheduleStore.of(self._app.connection(one.broker))
         if earlier := await store.define_schedule(one.name, rule, self.now()):
             logger.warning(_CHANGED, one.name, earlier, rule)
 

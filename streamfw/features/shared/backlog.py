@@ -84,7 +84,8 @@ class Backlog:
 
     def free(self, keys: Iterable[Key]) -> None:
         """Count one leased message less for each of `keys`."""
-        known, append = self.keys, self.ring.append
+        known = self.keys
+        append = self.ring.append
         for key in keys:
             key.busy = busy = key.busy - 1
             if key.queued:
@@ -93,7 +94,8 @@ class Backlog:
                 if key.waiting and not key.locked:
                     self.offer(key)
             elif key.waiting:
-                key.locked, key.queued = False, True
+                key.locked = False
+                key.queued = True
                 append(key)
             else:
                 del known[key.name]
@@ -118,7 +120,8 @@ class Backlog:
 
     def take(self, limit: int, run: int, greedy: bool, tried: Container[int]) -> tuple[list[int], list[Key]]:
         """Take messages in turn; see `Claim`. Return them with their keys."""
-        ring, left = self.ring, limit
+        ring = self.ring
+        left = limit
         addresses: list[int] = []
         keys: list[Key] = []
         unlocked: list[Key] = []
@@ -143,7 +146,9 @@ class Backlog:
                 k for k, first in zip(keys, addresses, strict=True) if k.waiting and not (k.locked and first in tried)
             ]
             while left and more:
-                step, turn, more = left // len(more) or 1, more, []
+                step = left // len(more) or 1
+                turn = more
+                more = []
                 for key in turn:
                     if count := self._take_more(key, min(step, left), run, addresses, keys):
                         left -= count
@@ -187,11 +192,15 @@ class Backlog:
             self.terms[partition] = scan.end, scan.term
         elif self.terms:
             self.terms.pop(partition, None)
-        records, count = scan.records(), len(scan.hashes) // 8
+        records = scan.records()
+        count = len(scan.hashes) // 8
         if scan.first < position:
             records = [record for record in records if record[1] >= position]
             count = len(records)
-        keys, parked, share, append = self.keys, self.parked, self.limits.share, self.ring.append
+        keys = self.keys
+        parked = self.parked
+        share = self.limits.share
+        append = self.ring.append
         for name, address in records:
             if parked and name in parked:
                 parked[name].count += 1
@@ -217,7 +226,8 @@ class Backlog:
     def refill(self, refill: Refill) -> bool:
         """List more messages of parked keys. Return False if no key continues in this range."""
         position = self.position(refill.first >> OFFSET_BITS)
-        end, used = min(refill.end, position), False
+        end = min(refill.end, position)
+        used = False
         for name, addresses in refill.addresses.items():
             parked = self.parked.get(name)
             if parked is None or not refill.first <= parked.first < end:
@@ -229,7 +239,8 @@ class Backlog:
             key.waiting.extend(new[:count])
             self.waiting += count
             self.offer(key)
-            parked.first, parked.count = new[count] if count < len(new) else end, parked.count - count
+            parked.first = new[count] if count < len(new) else end
+            parked.count = parked.count - count
             if parked.first >= position or parked.count <= 0:
                 del self.parked[name]
         return used
@@ -250,11 +261,13 @@ class Backlog:
 
     def skip(self, partition: int, before: int) -> int:
         """Move the parked keys of a partition on to an address. Return how many messages they have surely lost."""
-        lost, rest = 0, max(0, self.position(partition) - before)
+        lost = 0
+        rest = max(0, self.position(partition) - before)
         for name, parked in list(self.parked.items()):
             if name % PARTITIONS == partition and parked.first < before:
                 lost += max(0, parked.count - rest)
-                parked.first, parked.count = before, min(parked.count, rest)
+                parked.first = before
+                parked.count = min(parked.count, rest)
                 if not rest:
                     del self.parked[name]
         return lost

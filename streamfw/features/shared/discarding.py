@@ -33,7 +33,10 @@ class SharedRemoval:
     """One removal; see `Discarding.remove`. `replica` is loaded, and not started."""
 
     def __init__(self, log: ReadableLog, replica: Replica, subscription: Subscription, removal: Removal) -> None:
-        self._log, self._replica, self._subscription, self._removal = log, replica, subscription, removal
+        self._log = log
+        self._replica = replica
+        self._subscription = subscription
+        self._removal = removal
 
     async def portions(self, publish: Publish) -> AsyncIterator[Portion]:
         """Remove the messages. `publish` gets a dead letter."""
@@ -46,10 +49,13 @@ class SharedRemoval:
             yield await self._discard(publish)
 
     async def _purge(self) -> AsyncIterator[Portion]:
-        log, replica = self._log, self._replica
-        starts, ends = await log.locate("earliest"), await log.locate("latest")
+        log = self._log
+        replica = self._replica
+        starts = await log.locate("earliest")
+        ends = await log.locate("latest")
         await replica.write([])
-        backlog, last = replica.machine.backlog, {end >> OFFSET_BITS: end for end in ends}
+        backlog = replica.machine.backlog
+        last = {end >> OFFSET_BITS: end for end in ends}
         ended, pausing, _ = leased(replica)
         listed = [address for key in backlog.keys.values() for address in key.waiting] + ended
         scanned = {partition: backlog.position(partition) for partition in last}
@@ -97,7 +103,9 @@ class SharedRemoval:
         return Portion([record.message_id async for record in self._records(addresses)])
 
     async def _discard(self, publish: Publish) -> Portion:
-        replica, removal, subscription = self._replica, self._removal, self._subscription
+        replica = self._replica
+        removal = self._removal
+        subscription = self._subscription
         known = {address for lease in replica.machine.leases.values() for address in lease.addresses}
         known.update(replica.machine.tried)
         records = [one async for one in self._records(sorted(known)) if removal.takes(one.message_id)]
@@ -105,7 +113,8 @@ class SharedRemoval:
             await self._refuse_undelivered()
             return Portion(note=await self._note_of_delayed())
         await replica.write([])
-        tried, (ended, _, _) = replica.machine.tried, leased(replica)
+        tried = replica.machine.tried
+        ended, _, _ = leased(replica)
         free = [one for one in records if one.id in ended or (one.id in tried and not tried[one.id].claim)]
         for record in free if removal.letter is not None else ():
             record.reader = only_for(self._log.name, subscription.group)

@@ -67,7 +67,8 @@ def progress_of(machine: Machine, window: int = WINDOW) -> dict[int, Progress]:
         firsts[address >> OFFSET_BITS] = min(address, firsts[address >> OFFSET_BITS])
     maps = {part: bytearray(b"0") * min(window, ends[part] - first) for part, first in firsts.items()}
     for some in (*lists, *zip(leased)):
-        first, digits = firsts[some[0] >> OFFSET_BITS], maps[some[0] >> OFFSET_BITS]
+        first = firsts[some[0] >> OFFSET_BITS]
+        digits = maps[some[0] >> OFFSET_BITS]
         for address in some:
             if address - first >= len(digits):
                 break
@@ -108,7 +109,8 @@ async def _merge(
 ) -> None:
     while others:
         await write([])
-        machine, seeks = replica.machine, replica.machine.seeks
+        machine = replica.machine
+        seeks = replica.machine.seeks
         own = progress_of(machine) if log.has_epoch(machine.epoch) else {}
         ahead = dict(own)
         for one in [one for some in others.values() for one in some]:

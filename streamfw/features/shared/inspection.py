@@ -75,7 +75,8 @@ async def status_of(log: ReadableLog, replica: Replica, group: str) -> QueueStat
 def _age_of_tried(replica: Replica) -> float:
     """Return the greatest age of the messages that wait again. Of one that has come back before the last snapshot,
     only the first claim is known."""
-    machine, now = replica.machine, asyncio.get_running_loop().time()
+    machine = replica.machine
+    now = asyncio.get_running_loop().time()
     times = [lease.until for lease in machine.leases.values()]
     for address, tried in machine.tried.items():
         if not tried.lease:
@@ -85,7 +86,8 @@ def _age_of_tried(replica: Replica) -> float:
 
 async def _age_of_untried(log: ReadableLog, replica: Replica, unread: list[int]) -> float:
     """Return the greatest age of the other waiting messages. `unread`: the first ones that are not indexed."""
-    machine, heads = replica.machine, list(unread)
+    machine = replica.machine
+    heads = list(unread)
     for key in machine.backlog.keys.values():
         heads += islice(filterfalse(machine.tried.__contains__, key.waiting), 1)
     firsts = {address >> OFFSET_BITS: address for address in sorted(heads, reverse=True)}
@@ -95,12 +97,15 @@ async def _age_of_untried(log: ReadableLog, replica: Replica, unread: list[int])
 
 async def _suspect(log: ReadableLog, replica: Replica) -> tuple[int, str]:
     """Return `QueueStatus.crashes` and `crashed`."""
-    machine, now = replica.machine, asyncio.get_running_loop().time()
-    most, suspect = 0, 0
+    machine = replica.machine
+    now = asyncio.get_running_loop().time()
+    most = 0
+    suspect = 0
     for address, tried in machine.tried.items():
         has_expired = tried.claim and replica.time_of(machine.leases[tried.lease].until) <= now
         if (crashes := tried.recovered % ALONE + bool(has_expired)) > most:
-            most, suspect = crashes, address
+            most = crashes
+            suspect = address
     if most > 1 and (record := (await log.read([suspect], Claim(0, 0.0), 1 << 26))[0]) is not None:
         return most, record.message_id
     return 0, ""
@@ -123,7 +128,8 @@ async def waiting_in(log: ReadableLog, replica: Replica, limit: int) -> list[Sha
 
 async def retries_in(log: ReadableLog, replica: Replica, limit: int) -> list[RetryingMessage]:
     """Return the first messages that pause. The journal has no errors."""
-    machine, now = replica.machine, asyncio.get_running_loop().time()
+    machine = replica.machine
+    now = asyncio.get_running_loop().time()
     pauses = {
         address: lease
         for lease in machine.leases.values()
@@ -133,7 +139,8 @@ async def retries_in(log: ReadableLog, replica: Replica, limit: int) -> list[Ret
     addresses = heapq.nsmallest(limit, pauses)
     found = []
     for one in filter(None, await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()):
-        lease, tried = pauses[one.id], machine.tried[one.id]
+        lease = pauses[one.id]
+        tried = machine.tried[one.id]
         found.append(RetryingMessage(
             name=one.name, body=one.body, message_id=one.message_id, key=one.key, attempt=tried.attempts + 1,
             timestamp=one.timestamp, raw_headers=one.headers, due=time.time() + replica.time_of(lease.until) - now,

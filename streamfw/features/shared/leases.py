@@ -26,7 +26,10 @@ class Leases:
     log = logging.getLogger("streamfw.shared")
 
     def __init__(self, reader: Reader, subscription: Subscription, lease: float, freed: Callable[[], object]) -> None:
-        self._replica, self._subscription, self._lease, self._freed = reader.replica, subscription, lease, freed
+        self._replica = reader.replica
+        self._subscription = subscription
+        self._lease = lease
+        self._freed = freed
         self.out = OpenRows[SharedDelivery]()
         self.renewer = Renewer(self, self.out, lease, self._lost, self._check)
         self.losses = 0

@@ -121,7 +121,8 @@ class Machine:
             return self._claim(request)
         if isinstance(request, Scan | Refill):
             if self.backlog.scan(request) if isinstance(request, Scan) else self.backlog.refill(request):
-                self.scanner, self.scanned_at = writer, self.now
+                self.scanner = writer
+                self.scanned_at = self.now
             return None
         if isinstance(request, Return):
             return self._return(request)
@@ -183,17 +184,21 @@ class Machine:
         count = len(addresses)
         keys: Sequence[Key]
         if lease.addresses[:count].tolist() == addresses:
-            keys, lease.keys = lease.keys[:count], lease.keys[count:]
+            keys = lease.keys[:count]
+            lease.keys = lease.keys[count:]
             del lease.addresses[:count]
         elif count == 1 and addresses[0] in lease.addresses:
             at = lease.addresses.index(addresses[0])
-            keys, lease.keys = lease.keys[at : at + 1], lease.keys[:at] + lease.keys[at + 1 :]
+            keys = lease.keys[at : at + 1]
+            lease.keys = lease.keys[:at] + lease.keys[at + 1 :]
             del lease.addresses[at]
         else:
             held = dict(zip(lease.addresses, lease.keys, strict=True))
             found = {address: held.pop(address) for address in addresses if address in held}
-            addresses, keys = list(found), list(found.values())
-            lease.addresses, lease.keys = array("q", held), tuple(held.values())
+            addresses = list(found)
+            keys = list(found.values())
+            lease.addresses = array("q", held)
+            lease.keys = tuple(held.values())
         self.leased -= len(keys)
         if not lease.keys:
             del self.leases[number]
@@ -242,7 +247,8 @@ class Machine:
     # -- requests
 
     def _claim(self, request: Claim) -> Grant:
-        number, history = request.claim, self.tried
+        number = request.claim
+        history = self.tried
         repeated = self._renew(number, request.lease)
         if repeated:
             addresses = self.leases[number].addresses.tolist()
@@ -341,7 +347,8 @@ class Machine:
             key = self._pull(address, tried)
             if request.lease:
                 self.last_pause -= 1
-                tried.claim, tried.lease = tried.claim or request.claim, self.last_pause
+                tried.claim = tried.claim or request.claim
+                tried.lease = self.last_pause
                 self._open(self.last_pause, [address], [key], request.lease, "claimed")
             else:
                 self._requeue([_Detached(address, key, tried)])
@@ -351,7 +358,8 @@ class Machine:
         standing = self.standing(request.claim, request.address)
         if standing == "held":
             tried = self._history(request.claim, request.address)
-            tried.attempts, tried.recovered = request.attempts, request.recovered
+            tried.attempts = request.attempts
+            tried.recovered = request.recovered
         return standing
 
     def _drop(self, partition: int, before: int) -> int:
@@ -362,7 +370,8 @@ class Machine:
 
     def _trim(self, request: Trim) -> int:
         """Return how many unfinished messages were dropped."""
-        backlog, partition = self.backlog, request.start >> OFFSET_BITS
+        backlog = self.backlog
+        partition = request.start >> OFFSET_BITS
         unseen = max(0, request.start - backlog.scanned.get(partition, request.start))
         lost = self._drop(partition, request.start)
         backlog.starts[partition] = max(request.start, backlog.starts.get(partition, 0))
@@ -375,7 +384,8 @@ class Machine:
         targets = {address >> OFFSET_BITS: address for address in request.addresses}
         if request.epoch not in ("", self.epoch):  # another log, which may have fewer partitions
             targets = {partition: partition << OFFSET_BITS for partition in self.backlog.scanned} | targets
-        self.seeks, self.epoch = self.seeks + 1, request.epoch or self.epoch
+        self.seeks = self.seeks + 1
+        self.epoch = request.epoch or self.epoch
         for number, lease in list(self.leases.items()):
             self.backlog.free(self._cut(number, [a for a in lease.addresses if a >> OFFSET_BITS in targets])[1])
         self.tried = {address: one for address, one in self.tried.items() if address >> OFFSET_BITS not in targets}

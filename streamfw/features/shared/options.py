@@ -47,7 +47,9 @@ class Shared(StoreBackedSource):
     )
 
     def __init__(self, log: Named, *, store: str | None = None, lease: float = 30.0) -> None:
-        self.log, self.store, self.lease = log, member_value(store), lease
+        self.log = log
+        self.store = member_value(store)
+        self.lease = lease
         self._brokers: Mapping[str, Broker] = {}
         self._connection: Callable[[str], Connection] | None = None
 
@@ -63,7 +65,8 @@ class Shared(StoreBackedSource):
     def within(self, brokers: Mapping[str, Broker], connection: Callable[[str], Connection]) -> Self:
         """Return a copy that finds its store among the brokers of an app."""
         bound = copy.copy(self)
-        bound._brokers, bound._connection = brokers, connection
+        bound._brokers = brokers
+        bound._connection = connection
         return bound
 
     def for_app(

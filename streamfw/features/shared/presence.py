@@ -26,7 +26,8 @@ class Presence:
     """A killed process counts as present for its lease, within 3 to 30 seconds. Failures do not stop the subscriber."""
 
     def __init__(self, reader: Reader, lease: float, owner: Supervisor) -> None:
-        self._reader, self._seconds = reader, min(max(lease, 3.0), 30.0)
+        self._reader = reader
+        self._seconds = min(max(lease, 3.0), 30.0)
         self._trouble = Trouble(log, f"{reader.replica.what}: showing it to `streamfw status`")
         self._tasks = owner.child()
         self._epoch = reader.replica.machine.epoch
@@ -48,11 +49,13 @@ class Presence:
 
     async def _report(self, seconds: float, window: int) -> tuple[int, int] | None:
         """Return the row and the number of readers that were reported."""
-        reader, replica = self._reader, self._reader.replica
+        reader = self._reader
+        replica = self._reader.replica
         epoch = replica.machine.epoch
         try:
             readers = await replica.journal.attend(replica.writer, seconds)
-            seen, machine = replica.seen, replica.machine
+            seen = replica.seen
+            machine = replica.machine
             if reader.log.has_epoch(machine.epoch):
                 progress = partial(progress_of, machine, window)
                 await reader.log.report(reader.group, progress, machine.now, readers, self._seconds)

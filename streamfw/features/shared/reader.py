@@ -58,7 +58,8 @@ class Reader:
     """
 
     def __init__(self, log: ReadableLog, journal: Journal, group: str) -> None:
-        self.log, self.group = log, group
+        self.log = log
+        self.group = group
         what = f"group {group!r} of {log.name!r}"
         self.replica = Replica(journal, what)
         self.replica.on_reset.append(log.forget)
@@ -134,7 +135,8 @@ class Reader:
         while not self._stopped:
             reserved = min(limit, len(self._returned.addresses())) if returned else 0
             request = Claim(claim or rows.new_token(), limit - reserved, micros(lease), run, greedy, list(follows))
-            receiver, grant = Receiver(request, claim is not None or bool(follows)), None
+            receiver = Receiver(request, claim is not None or bool(follows))
+            grant = None
             receiver.sent = self._loop.time()
             try:
                 grant = await self._granted(receiver, 0.0 if reserved else deadline)
@@ -162,7 +164,8 @@ class Reader:
         return Returned(self.replica)
 
     async def _granted(self, receiver: Receiver, deadline: float) -> Grant | None:
-        replica, scanner = self.replica, self.scanner
+        replica = self.replica
+        scanner = self.scanner
         if receiver.claim.follows:
             replica.enter(receiver)
             replica.hurry(receiver)
@@ -185,7 +188,8 @@ class Reader:
                     timer.cancel()
             if grant or waits or looked:
                 return grant
-            receiver.granted, looked = self._loop.create_future(), True
+            receiver.granted = self._loop.create_future()
+            looked = True
             await self._look_for_work()
         return None
 
@@ -197,7 +201,8 @@ class Reader:
                 return
 
     async def _read(self, grant: Grant, claim: rows.Claim, max_bytes: int) -> list[SharedDelivery]:
-        machine, addresses = self.replica.machine, grant.addresses
+        machine = self.replica.machine
+        addresses = grant.addresses
         seeks = machine.seeks
         records: Sequence[SharedDelivery | None] = ()
         while addresses and not records:
@@ -230,9 +235,12 @@ class Reader:
 
     def _add_history(self, found: Sequence[SharedDelivery], grant: Grant) -> None:
         """Tell each delivery its reader, its earlier attempts and the time of its first claim."""
-        label, at, tried = self._label, grant.at / 1e6, grant.tried
+        label = self._label
+        at = grant.at / 1e6
+        tried = grant.tried
         for one in found:
-            one.reader, one.first_claimed = label, at
+            one.reader = label
+            one.first_claimed = at
             if tried and one.id in tried:
                 one.attempt, one.recovered, first = tried[one.id]
                 one.first_claimed = first / 1e6
@@ -288,7 +296,8 @@ class Reader:
         before = self.replica.machine
         survey = await self.log.survey(dict(before.backlog.scanned), before.epoch, 0)
         replica = self.replica
-        machine, backlog = replica.machine, replica.machine.backlog
+        machine = replica.machine
+        backlog = replica.machine.backlog
         if survey.paused or survey.problem or self.limit_reached:
             return ()
         if machine.ready:
@@ -311,7 +320,8 @@ class Reader:
     def limit_reached(self) -> str:
         """The name of a field of `Limits` that holds back claims or scans now, or an empty string."""
         machine = self.replica.machine
-        backlog, limits = machine.backlog, machine.backlog.limits
+        backlog = machine.backlog
+        limits = machine.backlog.limits
         if machine.leased >= limits.leased:
             return "leased"
         if machine.leased >= limits.leased_per_key and backlog.waiting and not backlog.ring:

@@ -60,7 +60,8 @@ class Receiver:
     __slots__ = ("claim", "granted", "impatient", "repeats", "sent", "under_way")
 
     def __init__(self, claim: Claim, repeats: bool) -> None:
-        self.claim, self.repeats = claim, repeats
+        self.claim = claim
+        self.repeats = repeats
         self.granted: asyncio.Future[Grant | None] = asyncio.get_running_loop().create_future()
         self.impatient = self.under_way = False
         self.sent = 0.0
@@ -71,7 +72,8 @@ class Replica:
     state if the store has lost rows, and may `write` before any claim does."""
 
     def __init__(self, journal: Journal, what: str) -> None:
-        self.journal, self.what = journal, what
+        self.journal = journal
+        self.what = what
         self.machine = Machine()
         self.writer = secrets.randbits(32) | 1
         self.seen = self._stamp = self._weight = 0
@@ -168,7 +170,8 @@ class Replica:
 
     def fail_receivers(self, error: Exception) -> None:
         """Raise an error in all waiting receivers."""
-        receivers, self.receivers = self.receivers, {}
+        receivers = self.receivers
+        self.receivers = {}
         for receiver in receivers:
             if not receiver.granted.done():
                 receiver.granted.set_exception(error)
@@ -220,7 +223,9 @@ class Replica:
         self._stale = False
         requests = [request for call in calls for request in call.requests]
         for receiver in receivers:
-            receiver.under_way, receiver.repeats, receiver.sent = True, False, self._loop.time()
+            receiver.under_way = True
+            receiver.repeats = False
+            receiver.sent = self._loop.time()
             requests.append(receiver.claim)
         try:
             results = iter(await self.write(requests))
@@ -296,7 +301,8 @@ class Replica:
 
     async def _reload(self) -> None:
         """Load, and notice a restore. Only a row before the oldest snapshot may be gone otherwise."""
-        before, written = self.machine, self._written
+        before = self.machine
+        written = self._written
         lost = (
             written is not None
             and await self.journal.exchange(*written, None) is None
@@ -316,7 +322,9 @@ class Replica:
 
     def _apply(self, tail: Tail) -> tuple[list[Result], bool]:
         """Return the results of the last row, and False if a writer had another state than this replica."""
-        machine, digests, agreed = self.machine, self._digests, True
+        machine = self.machine
+        digests = self._digests
+        agreed = True
         received = self._loop.time()
         results: list[Result] = []
         for at, data in zip(tail.times, tail.rows, strict=True):
@@ -326,7 +334,8 @@ class Replica:
             except (ValueError, LookupError, OverflowError) as error:  # the last two: it contradicts the state
                 raise self._damaged(f"row {self.seen + 1}", error) from error
             agreed = agreed and digests.get(row.seen, row.digest) == row.digest
-            self.seen, self._stamp = self.seen + 1, at
+            self.seen = self.seen + 1
+            self._stamp = at
             digests[self.seen] = machine.digest
             digests.pop(self.seen - _DIGESTS, None)
             self._weight += len(data) + _ROW
@@ -349,7 +358,10 @@ class Replica:
                     continue
                 if (tail := await self.journal.exchange(seen, stamp, None)) is None:
                     break
-                self.machine, self.seen, self._stamp, self._weight = machine, seen, stamp, 0
+                self.machine = machine
+                self.seen = seen
+                self._stamp = stamp
+                self._weight = 0
                 self._digests = {seen: machine.digest}
                 for first in range(0, len(tail.rows) + 1, _SLICE):
                     await asyncio.sleep(0)  # a long journal must not block the other subscribers

@@ -21,7 +21,8 @@ class Returned:
     """Finds and takes them. It ends the wait of a receiver while there are some."""
 
     def __init__(self, replica: Replica) -> None:
-        self._replica, self._taking = replica, asyncio.Lock()
+        self._replica = replica
+        self._taking = asyncio.Lock()
         self._seen: object = None
         self._state: object = None
         self._leased_from: dict[int, float] = {}  # by key
@@ -34,7 +35,8 @@ class Returned:
     def addresses(self) -> list[int]:
         """Return those that are before all leased messages of their key."""
         machine = self._replica.machine
-        tried, first = machine.tried, self._leased_from
+        tried = machine.tried
+        first = self._leased_from
         if self._seen != (seen := (machine, machine.returns)):
             first = {one.key: 0 for one in tried.values() if not one.lease}
         elif not first:
@@ -47,7 +49,8 @@ class Returned:
                 for address, key in zip(lease.addresses, lease.keys, strict=True):
                     if address < first.get(key.name, 0):
                         first[key.name] = address
-        self._seen, self._state = seen, state
+        self._seen = seen
+        self._state = state
         found: list[int] = []
         for key in () if self._replica.paused else keys:
             end = self._leased_from[key.name]
@@ -56,12 +59,14 @@ class Returned:
 
     async def add_to(self, grant: Grant | None, claim: Claim, limit: int) -> Grant | None:
         """Fill the result of a claim up to `limit` messages."""
-        replica, room = self._replica, limit - (len(grant.addresses) if grant else 0)
+        replica = self._replica
+        room = limit - (len(grant.addresses) if grant else 0)
         if room <= 0 or not self.addresses():
             return grant
         async with self._taking:
             await replica.submit([])  # no claim of this process gets between the look and the row
-            tried, addresses = replica.machine.tried, self.addresses()[:room]
+            tried = replica.machine.tried
+            addresses = self.addresses()[:room]
             counts = {one: (tried[one].attempts + 1, tried[one].recovered, tried[one].first) for one in addresses}
             requests: list[Request] = [Extend(claim.claim, one, claim.lease or 1, True) for one in addresses]
             requests += [Note(claim.claim, one, *counts[one][:2]) for one in addresses]

@@ -56,7 +56,9 @@ class Scanner:
     """`survey` is the last look at the log. `gone` counts the unfinished messages that this process found dropped."""
 
     def __init__(self, source: ReadableLog, replica: Replica, what: str) -> None:
-        self._log, self._replica, self._what = source, replica, what
+        self._log = source
+        self._replica = replica
+        self._what = what
         self._loop = asyncio.get_running_loop()
         self.survey = Survey([])
         self.gone = 0
@@ -77,7 +79,8 @@ class Scanner:
 
     def grown(self) -> None:
         """Look at the log soon."""
-        replica, now = self._replica, self._loop.time()
+        replica = self._replica
+        now = self._loop.time()
         is_steady = replica.journal.poll < math.inf and now < self._takeover() + _STEADY
         self._due = min(self._due, now + STANDS_BY) if is_steady else -math.inf
         self._reconsider()
@@ -129,7 +132,8 @@ class Scanner:
         return [first for _, first in sorted(rooms) if self._resting.get(first >> OFFSET_BITS, now) <= now]
 
     def _next_look(self) -> float:
-        replica, poll = self._replica, self._replica.journal.poll
+        replica = self._replica
+        poll = self._replica.journal.poll
         machine = replica.machine
         if self.error is not None:
             return self._looked + poll
@@ -150,7 +154,8 @@ class Scanner:
             await (self._signal.wait() if seconds == math.inf else self._signal.wait_for(seconds))
             return
         asked = len(self._asking)
-        self._due, self._used = math.inf, False
+        self._due = math.inf
+        self._used = False
         try:
             await self._look()
             self.error = None
@@ -171,7 +176,9 @@ class Scanner:
         if caught_up := replica.machine.scanner != replica.writer:
             await replica.submit([])
         machine = replica.machine
-        backlog, seeks, full = machine.backlog, machine.seeks, self._enough
+        backlog = machine.backlog
+        seeks = machine.seeks
+        full = self._enough
         survey = self.survey = await self._log.survey(dict(backlog.scanned), machine.epoch, 1 if full else MOST)
         replica.pause(survey.paused)
         if survey.due is not None:
@@ -200,7 +207,8 @@ class Scanner:
     async def _prove(self) -> None:
         """Go back where the log has reused addresses: a record that is younger than the journal was never scanned."""
         machine = self._replica.machine
-        seeks, scanned = machine.seeks, dict(machine.backlog.scanned)
+        seeks = machine.seeks
+        scanned = dict(machine.backlog.scanned)
         young = await self._log.stored_after(machine.now / 1e6) if scanned else []
         reused = [one for one in young if one < scanned.get(one >> OFFSET_BITS, 0)]
         if not reused or await self._go_back(reused, seeks):

@@ -33,7 +33,8 @@ class _Snapshot(msgspec.Struct, array_like=True):
 
 def dump(machine: Machine) -> bytes:
     """Return the state with its version and checksum."""
-    backlog, waiting = machine.backlog, array("q")
+    backlog = machine.backlog
+    waiting = array("q")
     for key in backlog.keys.values():
         waiting += key.waiting
     snapshot = _Snapshot(
@@ -64,11 +65,15 @@ def load(data: bytes) -> Machine:
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from error
     machine = Machine(snapshot.limits)
-    machine.epoch, machine.tried = snapshot.epoch, snapshot.tried
+    machine.epoch = snapshot.epoch
+    machine.tried = snapshot.tried
     for counter, value in zip(_COUNTERS, snapshot.counters, strict=True):
         setattr(machine, counter, value)
-    backlog, waiting = machine.backlog, unpacked(snapshot.waiting)
-    backlog.parked, backlog.scanned, backlog.starts = snapshot.parked, snapshot.scanned, snapshot.starts
+    backlog = machine.backlog
+    waiting = unpacked(snapshot.waiting)
+    backlog.parked = snapshot.parked
+    backlog.scanned = snapshot.scanned
+    backlog.starts = snapshot.starts
     backlog.terms = snapshot.terms
     for name, count, busy, locked in snapshot.keys:
         backlog.keys[name] = Key(name, waiting[backlog.waiting : backlog.waiting + count], busy, False, locked)

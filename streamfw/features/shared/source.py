@@ -83,7 +83,10 @@ class SharedSource(Source):
     knows_backlog = True
 
     def __init__(self, host: SharedSources, reader: Reader, subscription: Subscription, lease: float) -> None:
-        self._host, self.reader, self.subscription, self._lease = host, reader, subscription, lease
+        self._host = host
+        self.reader = reader
+        self.subscription = subscription
+        self._lease = lease
         self.name = subscription.name
         if reader.replica.journal.poll < math.inf:
             self.longest_poll = reader.replica.journal.poll
@@ -148,11 +151,13 @@ class SharedSource(Source):
         leases = self._leases
         self._follow_later()
         receive = partial(self.reader.receive, limit, self._lease, run=self._run, max_bytes=max_bytes)
-        batch, losses = await receive(wait=math.inf), None
+        batch = await receive(wait=math.inf)
+        losses = None
         if not batch and (held := leases.followable(self._run)):
             losses = leases.losses
             batch = await receive(follows=held)
-        replica, self._claimed_at = self.reader.replica, self._loop.time()
+        replica = self.reader.replica
+        self._claimed_at = self._loop.time()
         self._caught_up = replica.journal.poll < math.inf and len(batch) < limit and not replica.machine.ready
         await self.presence.follow_log()
         leases.check_if_due()
@@ -182,7 +187,8 @@ class SharedSource(Source):
 
     def _follow(self) -> None:
         """End a wait for free keys if held ones have more messages."""
-        self._follow_soon, replica = None, self.reader.replica
+        self._follow_soon = None
+        replica = self.reader.replica
         idle = replica.receivers and not (replica.busy or replica.paused or replica.machine.backlog.ring)
         if idle and not (self._cautious or self.reader.limit_reached) and self._leases.followable(self._run):
             self.reader.interrupt()
@@ -206,7 +212,8 @@ class SharedSource(Source):
 
     async def _bury(self, one: SharedDelivery) -> None:
         """End a message that has killed its process. If its letter is refused, it pauses and holds its key."""
-        target, group = self.subscription.dead_letter, self.subscription.group
+        target = self.subscription.dead_letter
+        group = self.subscription.group
         reason = cause_of_death(self.subscription.attempts)
         errors: list[Exception] = []
         outcome = DeadLetter(reason)
@@ -243,7 +250,8 @@ class SharedSource(Source):
         returned: dict[tuple[int, int, bool], list[int]] = {}
         deliveries = cast("list[SharedDelivery]", [settlement.delivery for settlement in settlements])
         for one, settlement in zip(deliveries, settlements, strict=True):
-            outcome, claim = settlement.outcome, one.claim.token
+            outcome = settlement.outcome
+            claim = one.claim.token
             if outcome is ACK or (isinstance(outcome, Ack | Drop)):
                 if claim in finished:
                     finished[claim].append(one.id)
@@ -260,7 +268,8 @@ class SharedSource(Source):
             Return(claim, some, pause, counted) for (claim, pause, counted), some in returned.items()
         ]
         requests += [Finish(claim, some) for claim, some in finished.items()]
-        repeating, self._repeating = self._repeating, True
+        repeating = self._repeating
+        self._repeating = True
         results = cast("list[list[int]]", await self.reader.replica.submit(requests))
         self._repeating = False
         self._out.remove([one.id for one in deliveries if not one.lost])
@@ -288,8 +297,12 @@ class SharedSource(Source):
     def _put_back(self) -> None:
         if self._put_back_soon is not None:
             self._put_back_soon.cancel()
-        pump, retries, self._retries, self._put_back_soon = self.pump, self._retries, set(), None
-        for_room, self._for_room = self._for_room and not self._stopped, False
+        pump = self.pump
+        retries = self._retries
+        self._retries = set()
+        self._put_back_soon = None
+        for_room = self._for_room and not self._stopped
+        self._for_room = False
         if not retries:
             return
         behind = []
@@ -361,7 +374,8 @@ class SharedSource(Source):
         return await self.reader.due_messages()
 
     def gauges(self) -> Mapping[str, float]:
-        scanner, machine = self.reader.scanner, self.reader.replica.machine
+        scanner = self.reader.scanner
+        machine = self.reader.replica.machine
         parked = list(machine.backlog.parked.values())
         return {
             "lag": machine.backlog.waiting + sum(one.count for one in parked) + scanner.unscanned + machine.leased,

@@ -29,7 +29,8 @@ def check_batch(entries: Sequence[Entry]) -> None:
 
 def batch_answer(entries: Sequence[Entry], results: Sequence[Result]) -> object:
     """Sort the results into successful and failed ones."""
-    successful, failed = [], []
+    successful = []
+    failed = []
     for entry, result in zip(entries, results, strict=True):
         if isinstance(result, SqsError):
             failed.append({"Id": entry.id, "SenderFault": True, "Code": result.code, "Message": str(result)})

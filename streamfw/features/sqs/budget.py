@@ -17,7 +17,8 @@ class Budget:
 
     def __init__(self) -> None:
         self._shares: dict[object, int] = {}
-        self._turn, self._freed = asyncio.Lock(), asyncio.Event()
+        self._turn = asyncio.Lock()
+        self._freed = asyncio.Event()
 
     async def take(self, size: int) -> None:
         """Replace the share of this task, and wait until there is room. Raises `SqsError` if that takes too long."""

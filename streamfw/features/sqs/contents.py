@@ -101,7 +101,8 @@ def check_attributes(values: Mapping[str, Value]) -> None:
 
 
 def _mistake(name: str, value: Value) -> str:
-    kind, text = value.data_type, value.string_value
+    kind = value.data_type
+    text = value.string_value
     if not _is_name(name):
         return "A name has 1 to 256 letters, digits, '_', '-' and single inner dots, and no prefix AWS. or Amazon"
     if name == ONLY_FOR:

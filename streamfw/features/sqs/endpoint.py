@@ -77,7 +77,9 @@ class Endpoint:
     """Answers on any path. Without `keys`, signatures are ignored."""
 
     def __init__(self, queues: Queues, movers: redrive.Movers, keys: Mapping[bytes, bytes]) -> None:
-        self._queues, self._movers, self._keys = queues, movers, keys
+        self._queues = queues
+        self._movers = movers
+        self._keys = keys
         # It is never reset, because successes on other queues would let each failure be logged.
         self._trouble = Trouble(log, "a request")
         self._uploads = Budget()  # apart from that of receives, so that no task waits while it holds a share
@@ -93,9 +95,11 @@ class Endpoint:
         headers: dict[bytes, bytes] = {}
         for name, value in scope["headers"]:
             headers[name] = headers[name] + b"," + value if name in headers else value
-        error, kind = None, _JSON
+        error = None
+        kind = _JSON
         if scope["method"] != "POST" or b"x-amz-target" not in headers:
-            error, kind = _OLD_CLIENT, b"text/xml"
+            error = _OLD_CLIENT
+            kind = b"text/xml"
             details = f"<Type>Sender</Type><Code>{error.code}</Code><Message>{error}</Message>"
             body = f"<ErrorResponse><Error>{details}</Error></ErrorResponse>".encode()
         else:
@@ -153,7 +157,8 @@ class Endpoint:
 
 
 async def _body(receive: Receive, announced: int, budget: Budget) -> bytes:
-    parts, size = [], 0
+    parts = []
+    size = 0
     try:
         async with asyncio.timeout(_UPLOAD):
             while announced <= LARGEST:

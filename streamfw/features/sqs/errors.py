@@ -27,7 +27,9 @@ class SqsError(Exception):
 
     def __init__(self, kind: str, message: str, status: int = 400) -> None:
         super().__init__(message)
-        self.kind, self.code, self.status = kind, _CODES.get(kind, kind), status
+        self.kind = kind
+        self.code = _CODES.get(kind, kind)
+        self.status = status
 
 
 def shown(value: object) -> str:

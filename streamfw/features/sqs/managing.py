@@ -23,13 +23,16 @@ _COUNTS: Final = tuple(f"ApproximateNumberOfMessages{kind}" for kind in ("", "No
 
 
 async def create_queue(call: Call, request: shapes.Create) -> object:
-    name, catalog, cooldown = request.queue_name, call.queues.catalog, call.queues.options.cooldown
+    name = request.queue_name
+    catalog = call.queues.catalog
+    cooldown = call.queues.options.cooldown
     fifo = name.endswith(".fifo")
     if not attributes.is_name(name):
         raise invalid("QueueName", name, "A name has 1 to 80 letters, digits, '-' or '_', and may end in .fifo")
     if fifo != (request.attributes.get("FifoQueue", "").lower() == "true"):
         raise invalid("QueueName", name, "A FIFO queue needs both the suffix .fifo and the attribute FifoQueue=true")
-    given, tags = attributes.checked(request.attributes, fifo), attributes.checked_tags(request.tags)
+    given = attributes.checked(request.attributes, fifo)
+    tags = attributes.checked_tags(request.tags)
     if (stored := await catalog.get(name)) is None:
         defaults = attributes.DEFAULTS | (attributes.FIFO_DEFAULTS if fifo else {})
         definition = Definition(secrets.token_bytes(16), attributes.merged(defaults, given), tags)
@@ -78,7 +81,8 @@ async def delete_queue(call: Call, request: shapes.OfQueue) -> object:
 
 
 async def purge_queue(call: Call, request: shapes.OfQueue) -> object:
-    queue, cooldown = await call.queues.at(request.queue_url, fresh=True), call.queues.options.cooldown
+    queue = await call.queues.at(request.queue_url, fresh=True)
+    cooldown = call.queues.options.cooldown
     if 0 <= queue.stored.now - queue.stored.definition.purged < cooldown:
         text = f"Only one PurgeQueue operation on {queue.name} is allowed every {cooldown:g} seconds."
         raise SqsError("PurgeQueueInProgress", text, 403)
@@ -108,7 +112,8 @@ async def list_dead_letter_source_queues(call: Call, request: shapes.Listing) ->
 
 
 async def _page(call: Call, request: shapes.Listing, field: str, dead_letter: str | None) -> dict[str, object]:
-    limit, after = ranged("MaxResults", request.max_results, 1, 1000, 1000), request.next_token or ""
+    limit = ranged("MaxResults", request.max_results, 1, 1000, 1000)
+    after = request.next_token or ""
     if after and not attributes.is_name(after):
         raise invalid("NextToken", after, "It is not from an earlier answer")
     if not request.queue_name_prefix.isprintable():
@@ -121,7 +126,8 @@ async def _page(call: Call, request: shapes.Listing, field: str, dead_letter: st
 
 
 async def get_queue_attributes(call: Call, request: shapes.GetAttributes) -> object:
-    queue, wanted = await call.queues.at(request.queue_url, fresh=True), set(request.attribute_names)
+    queue = await call.queues.at(request.queue_url, fresh=True)
+    wanted = set(request.attribute_names)
     stored = queue.stored
     found = attributes.of(stored) | {
         "QueueArn": call.queues.options.arn(queue.name),
@@ -200,7 +206,8 @@ async def remove_permission(call: Call, request: shapes.Labelled) -> object:
 
 async def _change_policy(call: Call, request: shapes.Labelled, added: Mapping[str, object] | None) -> object:
     def edit(stored: StoredQueue) -> None:
-        arn, old = call.queues.options.arn(stored.name), stored.definition.attributes.get("Policy", "{}")
+        arn = call.queues.options.arn(stored.name)
+        old = stored.definition.attributes.get("Policy", "{}")
         before = attributes.statements(old)
         after = [one for one in before if one.get("Sid") != request.label]
         if (before == after) != bool(added):

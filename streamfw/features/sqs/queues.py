@@ -55,7 +55,9 @@ class Queue:
     """An open queue. It joins its group only when that is needed, so a server that only sends holds no state."""
 
     def __init__(self, stored: StoredQueue, budget: Budget) -> None:
-        self.name, self.fifo, self.budget = stored.name, stored.definition.fifo, budget
+        self.name = stored.name
+        self.fifo = stored.definition.fifo
+        self.budget = budget
         self.handles = Handles(stored.definition.secret)
         self.joined: Reader | None = None
         self.closed = False
@@ -64,11 +66,14 @@ class Queue:
 
     def update(self, stored: StoredQueue) -> None:
         """Use a newer definition."""
-        self.stored, self.read_at = stored, monotonic()
+        self.stored = stored
+        self.read_at = monotonic()
         self.fresh_until = self.read_at + FRESH
         attributes = stored.definition.attributes
-        self.delay, self.largest = int(attributes["DelaySeconds"]), int(attributes["MaximumMessageSize"])
-        self.lease, self.wait = int(attributes["VisibilityTimeout"]), int(attributes["ReceiveMessageWaitTimeSeconds"])
+        self.delay = int(attributes["DelaySeconds"])
+        self.largest = int(attributes["MaximumMessageSize"])
+        self.lease = int(attributes["VisibilityTimeout"])
+        self.wait = int(attributes["ReceiveMessageWaitTimeSeconds"])
         self.by_content = attributes.get("ContentBasedDeduplication") == "true"
         self.by_group = attributes.get("DeduplicationScope") == "messageGroup"
         self.dead_letter, self.attempts = stored.definition.redrive
@@ -109,8 +114,10 @@ class Queues:
     """Finds queues by name. Methods raise `SqsError` and `BrokerError`."""
 
     def __init__(self, catalog: Catalog, options: Options) -> None:
-        self.catalog, self.options = catalog, options
-        self.stopping, self.budget = False, Budget()
+        self.catalog = catalog
+        self.options = options
+        self.stopping = False
+        self.budget = Budget()
         self._open: dict[str, Queue] = {}
         self._reads = Combined(self._read)
 

@@ -99,9 +99,11 @@ def _message(
     if (text := contents.text_of(body)) is None:
         body = contents.as_base64(body, values)
         text = body.decode()
-    answer["Body"], answer["MD5OfBody"] = text, contents.digest(body)
+    answer["Body"] = text
+    answer["MD5OfBody"] = contents.digest(body)
     if values:
-        answer["MessageAttributes"], answer["MD5OfMessageAttributes"] = values, contents.attributes_digest(values)
+        answer["MessageAttributes"] = values
+        answer["MD5OfMessageAttributes"] = contents.attributes_digest(values)
     return answer
 
 

@@ -58,7 +58,8 @@ async def _copy(source: Queue, target: Queue, messages: Sequence[SharedDelivery]
         if dead:
             extras.first_received = old.first_received or int(one.first_claimed * 1000)
         if dead and not source.fifo:
-            extras.sent, extras.receives = old.sent or int(one.timestamp * 1000), old.receives + one.attempt - 1
+            extras.sent = old.sent or int(one.timestamp * 1000)
+            extras.receives = old.receives + one.attempt - 1
         copies.append(
             Outgoing(
                 name=target.name,
@@ -86,7 +87,8 @@ async def _resource(queues: Queues, parameter: str, arn: str) -> Queue:
 
 
 async def start_message_move_task(call: Call, request: StartMove) -> object:
-    queues, destination = call.queues, None
+    queues = call.queues
+    destination = None
     rate = ranged("MaxNumberOfMessagesPerSecond", request.max_number_of_messages_per_second, 1, 500, 0) or None
     source = await _resource(queues, "SourceArn", request.source_arn)
     if not await queues.catalog.names(limit=1, dead_letter=source.name):
@@ -137,7 +139,8 @@ async def cancel_message_move_task(call: Call, request: CancelMove) -> object:
 
 async def list_message_move_tasks(call: Call, request: ListMoves) -> object:
     limit = ranged("MaxResults", request.max_results, 1, 10, 1)
-    source, arn = await _resource(call.queues, "SourceArn", request.source_arn), call.queues.options.arn
+    source = await _resource(call.queues, "SourceArn", request.source_arn)
+    arn = call.queues.options.arn
     results = [
         {
             "TaskHandle": move.handle if move.status == "RUNNING" else None,
@@ -163,7 +166,8 @@ class Movers:
     """The tasks that this server works on."""
 
     def __init__(self, queues: Queues) -> None:
-        self._queues, self._owner = queues, secrets.token_hex(8)
+        self._queues = queues
+        self._owner = secrets.token_hex(8)
         self._tasks = Supervisor()
         self._trouble = Trouble(log, "moving dead letters")
 
@@ -201,31 +205,34 @@ class Movers:
             raise _NotOurs
         cancelled = move.status == "CANCELLING"
         if progress is not None and (move.handle, move.owner) == (progress.handle, self._owner):
-            move.moved, move.status, move.failure = progress.moved, progress.status, progress.failure
-        move.owner, move.touched = self._owner, stored.now
+            move.moved = progress.moved
+            move.status = progress.status
+            move.failure = progress.failure
+        move.owner = self._owner
+        move.touched = stored.now
         if cancelled:
             move.status = "CANCELLED"
 
     async def _step(self, source: Queue, move: Move) -> None:
         """Move one batch, and note the result in `move`."""
-        began, reader = monotonic(), await source.reader()
+        began = monotonic()
+        reader = await source.reader()
         limit = min(_BATCH, move.rate or _BATCH, move.total - move.moved)
         batch = await reader.receive(limit, _LEASE, run=limit if source.fifo else 0, greedy=True) if limit else []
         done = 0
         try:
             for name, group in groupby(batch, lambda one: move.destination or unpack(one)[1].source):
                 if name is None or (target := await self._queues.find(name)) is None:
-                    move.status, move.failure = (
-                        "FAILED",
-                        no_queue(name).code if name else "CouldNotDetermineMessageSource",
-                    )
+                    move.status = "FAILED"
+                    move.failure = no_queue(name).code if name else "CouldNotDetermineMessageSource"
                     return
                 some = list(group)
                 await _copy(source, target, some, dead=False)
                 await reader.finish([one.receipt for one in some])
                 done += len(some)
         except Rejected as error:
-            move.status, move.failure = "FAILED", str(error)
+            move.status = "FAILED"
+            move.failure = str(error)
             return
         finally:
             move.moved += done

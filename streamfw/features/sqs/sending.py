@@ -39,7 +39,9 @@ def _size(entry: Send) -> int:
 
 async def _send(queue: Queue, entries: Sequence[Send], sizes: Sequence[int], trace: bytes) -> list[Result]:
     results: list[Result] = []
-    messages, tokens, answers = [], [], []
+    messages = []
+    tokens = []
+    answers = []
     for entry, size in zip(entries, sizes, strict=True):
         token = _token(queue, entry) if queue.fifo else None  # its errors fail the whole batch
         try:
@@ -79,7 +81,9 @@ def _prepare(queue: Queue, entry: Send, size: int, trace: bytes) -> tuple[Outgoi
         text = f"Message must be shorter than {queue.largest} bytes. With its attributes, it has {size}."
         raise SqsError("InvalidParameterValueException", text)
     contents.check_body(entry.message_body)
-    body, group, once = entry.message_body.encode(), entry.message_group_id, entry.message_deduplication_id
+    body = entry.message_body.encode()
+    group = entry.message_group_id
+    once = entry.message_deduplication_id
     message = Outgoing(name=queue.name, body=body, message_id=new_message_id(), key=group, delay=queue.delay)
     if group is not None:
         contents.check_id("MessageGroupId", group)
@@ -92,7 +96,8 @@ def _prepare(queue: Queue, entry: Send, size: int, trace: bytes) -> tuple[Outgoi
     elif entry.delay_seconds:
         raise invalid("DelaySeconds", entry.delay_seconds, "A FIFO queue has only the delay of the whole queue")
     answer = {"MD5OfMessageBody": contents.digest(body)}
-    values, system = entry.message_attributes, entry.message_system_attributes
+    values = entry.message_attributes
+    system = entry.message_system_attributes
     if values:
         contents.check_attributes(values)
         answer["MD5OfMessageAttributes"] = contents.attributes_digest(values)

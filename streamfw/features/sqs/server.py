@@ -68,7 +68,8 @@ class _OneWrite:
     uvicorn's two writes cost a second system call and wake the client twice."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport, self._held = transport, b""
+        self._transport = transport
+        self._held = b""
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._transport, name)
@@ -77,7 +78,8 @@ class _OneWrite:
         if data.startswith(b"HTTP/1.1 200") and data.endswith(b"\r\n\r\n") and b"x-amzn-requestid" in data:
             self._held = data
         else:
-            held, self._held = self._held, b""
+            held = self._held
+            self._held = b""
             self._transport.write(held + data)
 
 

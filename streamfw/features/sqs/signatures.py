@@ -65,7 +65,9 @@ class Signature:
         key, self._scope, self._signed, self._given = found.groups()
         if key not in keys:
             raise SqsError("InvalidClientTokenId", "The access key id is not among this server's sqs_credentials.", 403)
-        self._secret, self._headers, self._names = keys[key], headers, self._signed.split(b";")
+        self._secret = keys[key]
+        self._headers = headers
+        self._names = self._signed.split(b";")
         if b"host" not in self._names or b"x-amz-target" not in self._names:
             raise SqsError("IncompleteSignature", "The headers Host and X-Amz-Target must be signed.")
         self._date = headers.get(b"x-amz-date", b"")

@@ -132,7 +132,8 @@ class Mode(ABC):
 
 def _repeated(ids: Sequence[str | None], new: set[str]) -> list[int]:
     """Return the places of messages that are not in `new`, or that are twice in this batch."""
-    found, left = [], set(new)
+    found = []
+    left = set(new)
     for place, one in enumerate(ids):
         if one is not None:
             if one not in left:

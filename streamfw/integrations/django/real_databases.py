@@ -71,7 +71,8 @@ def _names_in_new_process() -> Mapping[str, str]:
 def has_test_database(alias: str) -> bool:
     """Return whether the alias leads to a test database now. Django creates only those that the chosen tests use."""
     database = settings.DATABASES[alias]
-    name, real = str(database.get("NAME")), _real_databases().get(alias, {})
+    name = str(database.get("NAME"))
+    real = _real_databases().get(alias, {})
     if name != str(real.get("NAME")) or name == str(database.get("TEST", {}).get("NAME") or ""):
         return True
     return alias in getattr(running_test_class(), "databases", ())  # its runner has chosen an existing database

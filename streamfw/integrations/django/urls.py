@@ -134,7 +134,8 @@ def _sqlite(database: Database) -> str:
         raise ValueError("is in memory, where no worker can reach it: give it a file as its NAME")
     if name.startswith("file:"):
         parts = urlsplit(name)
-        name, flags = unquote(parts.path), dict(parse_qsl(parts.query))
+        name = unquote(parts.path)
+        flags = dict(parse_qsl(parts.query))
         if flags.get("mode") == "ro" or flags.get("immutable") == "1":
             raise ValueError("is read-only, and a broker writes")
     url = f"sqlite:///{quote(os.path.abspath(name), errors='surrogateescape')}"
@@ -156,7 +157,8 @@ def _postgres(database: Database) -> str:
         options["host"] = options.pop("hostaddr")
     servers = ""
     if "host" in options and "/" not in options["host"]:
-        hosts, ports = options.pop("host").split(","), cycle(options.pop("port", "").split(","))
+        hosts = options.pop("host").split(",")
+        ports = cycle(options.pop("port", "").split(","))
         servers = ",".join(map(_server, hosts, ports))
     return _url("postgres", servers, options.pop("dbname", ""), options)
 

@@ -55,7 +55,8 @@ class OneProcess:
     """An app that runs in the event loop `loop` of this process."""
 
     def __init__(self, app: ServedApp, loop: asyncio.AbstractEventLoop) -> None:
-        self._app, self._loop = app, loop
+        self._app = app
+        self._loop = loop
 
     async def reports(self) -> Mapping[str, Report]:
         """See `Processes`."""
@@ -165,7 +166,8 @@ def _application(processes: Processes, token: str | None, local: bool) -> Starle
             return JSONResponse({"error": "set http_token (STREAMFW_HTTP_TOKEN) to pause subscribers here"}, 403)
         if not has_token(request):
             return JSONResponse({"error": "the token is missing or wrong"}, 401)
-        name, verb = request.path_params["name"], request.path_params["verb"]
+        name = request.path_params["name"]
+        verb = request.path_params["verb"]
         if verb not in ("pause", "resume"):
             return JSONResponse({"error": f"pause or resume, not {verb}"}, 404)
         try:

@@ -51,7 +51,8 @@ class AppDeliveryConformance(AppKit):
             await asyncio.sleep(0.001)
             seen.append(number)
 
-        first, second = self.app(broker, handle), self.app(self.another(broker), handle)
+        first = self.app(broker, handle)
+        second = self.app(self.another(broker), handle)
         async with first.running(), second.running():
             for number in range(100):
                 await first.publish(name, number, key=f"key-{number}")
@@ -139,7 +140,8 @@ class AppDeliveryConformance(AppKit):
                 raise ValueError("fails twice")
             handled.append((message.key, number))
 
-        first, second = self.app(broker, handle), self.app(self.another(broker), handle)
+        first = self.app(broker, handle)
+        second = self.app(self.another(broker), handle)
         if order not in capabilities.ordered_by:
             with pytest.raises(ExceptionGroup) as caught:
                 first.build()
@@ -346,7 +348,8 @@ class AppDeliveryConformance(AppKit):
         """A message is accepted and delivered, or refused. One that is published after the handler's transaction is
         refused."""
         tasks: list[asyncio.Task[str]] = []
-        handled, received = asyncio.Event(), set[int]()
+        handled = asyncio.Event()
+        received = set[int]()
 
         async def publish_later() -> str:
             await handled.wait()

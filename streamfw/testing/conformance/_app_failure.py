@@ -165,7 +165,8 @@ class AppFailureConformance(AppKit):
         async def bury(message: Message) -> None:
             letters.append(message)
 
-        names, cancelled = (name, f"{name}.tx"), ("itself", "leaks")
+        names = (name, f"{name}.tx")
+        cancelled = ("itself", "leaks")
         async with app.running():
             for where in names:
                 for how in (*cancelled, "well"):

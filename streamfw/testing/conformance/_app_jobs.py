@@ -30,7 +30,9 @@ class JobStoreConformance(ConformanceKit):
     async def test_the_first_end_of_a_record_stays(self, broker: Broker, name: str) -> None:
         needs(broker.offers(JobStore), "JobStore")
         async with broker.connect() as store:
-            records, a, b = JobStore.of(store).jobs(), f"{name}.a", f"{name}.b"
+            records = JobStore.of(store).jobs()
+            a = f"{name}.a"
+            b = f"{name}.b"
             assert set(await records.add([Record(a, name, "waiting", tag=name, keep=HOUR)] * 2)) == {a}
             assert not await records.add([Record(a, name, "waiting", keep=HOUR)])
             done = Record(a, name, "dead", 0, "shop", 2, "ü", b"1", b"\0", 12.5, keep=HOUR)
@@ -68,7 +70,9 @@ class JobStoreConformance(ConformanceKit):
     async def test_input_and_history_stay_until_a_write_has_others(self, broker: Broker, name: str) -> None:
         needs(broker.offers(JobStore), "JobStore")
         async with broker.connect() as store:
-            plain, a, b = JobStore.of(store).jobs(), f"{name}.a", f"{name}.b"
+            plain = JobStore.of(store).jobs()
+            a = f"{name}.a"
+            b = f"{name}.b"
             try:
                 records = plain.detailed()
             except Unsupported:
@@ -90,7 +94,8 @@ class JobStoreConformance(ConformanceKit):
     async def test_a_set_is_closed_once_and_with_a_commit(self, broker: Broker, name: str) -> None:
         needs(broker.offers(JobStore), "JobStore")
         async with broker.connect() as store:
-            records, members = JobStore.of(store).jobs(), [f"{name}.{place}" for place in range(3)]
+            records = JobStore.of(store).jobs()
+            members = [f"{name}.{place}" for place in range(3)]
             await records.add([Record(name, name, "waiting", tag=f" {name}")])
             await records.add([Record(key, name, "waiting", tag=name) for key in members])
             await records.put([Record(key, name, "done", keep=-1.0) for key in members[:2]])

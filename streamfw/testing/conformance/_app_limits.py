@@ -26,7 +26,8 @@ class AppLimitsConformance(AppKit):
             await self._keeps(broker, f"{name}.{kind}", limits[kind])
 
     async def _keeps(self, broker: Broker, name: str, limit: Limit) -> None:
-        running, most = Counter[str | None](), Counter[str | None]()
+        running = Counter[str | None]()
+        most = Counter[str | None]()
         seen: list[int] = []
 
         @subscriber(name, workers=5, limit=limit)

@@ -20,7 +20,8 @@ class AppPausingConformance(AppKit):
         async def see_too(number: int) -> None:
             seen.append(("second", number))
 
-        first, second = self.app(broker, see), self.app(self.another(broker), see_too)
+        first = self.app(broker, see)
+        second = self.app(self.another(broker), see_too)
         async with first.running():
             await first.publish(name, 1)
             await self.until(lambda: seen == [("first", 1)], "it works")

@@ -19,7 +19,8 @@ class AppSchedulesConformance(AppKit):
         async def clean() -> None:
             seen.append("clean")
 
-        first, second = self.app(broker, clean), self.app(self.another(broker), clean)
+        first = self.app(broker, clean)
+        second = self.app(self.another(broker), clean)
         if not broker.offers(ScheduleStore):
             with pytest.raises(ExceptionGroup, match="stores no schedules"):
                 first.build()

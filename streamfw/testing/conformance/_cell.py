@@ -259,13 +259,15 @@ class Cell(ABC):
     async def until(self, what: str, condition: Callable[[], object], tick: float = 0.03, patience: int = 1) -> None:
         """Wait for a condition. Only sleeps without a newly begun or handled item use the patience, so load stretches
         it."""
-        idle, progress = 0.0, 0
+        idle = 0.0
+        progress = 0
         while not await _result_of(condition):
             assert not self.ledger.of("crashed"), self.ledger.of("crashed")[0].text
             if idle > patience * self._patience:
                 self._wait_for_takeover(what, idle - patience * self._patience)
             await asyncio.sleep(tick)
-            before, progress = progress, len(self.handled()) + len(self.ledger.by_item("begin"))
+            before = progress
+            progress = len(self.handled()) + len(self.ledger.by_item("begin"))
             idle = idle + tick if progress == before else 0.0
 
     def _wait_for_takeover(self, what: str, overdue: float) -> None:
@@ -359,7 +361,8 @@ class Cell(ABC):
 
     def assert_order(self, items: Iterable[Item]) -> None:
         """With an order, no item begins before the earlier ones of its key were handled."""
-        begun, handled = self.ledger.by_item("begin", MAIN), self.ledger.by_item("handled", MAIN)
+        begun = self.ledger.by_item("begin", MAIN)
+        handled = self.ledger.by_item("handled", MAIN)
         latest: dict[str, Item] = {}
         for item in items if self.ordered else ():
             if before := latest.get(item.key):

@@ -17,7 +17,8 @@ from ._stores import StoreKit, needs_contract
 class JournalConformance(StoreKit):
     async def test_a_journal_has_one_order(self, broker: Broker, connected_store: Connection, name: str) -> None:
         await needs_contract(broker, connected_store, JournalStore, "open_journal")
-        store, rows = JournalStore.of(connected_store), [bytes([number]) for number in range(4)]
+        store = JournalStore.of(connected_store)
+        rows = [bytes([number]) for number in range(4)]
         journals = [await store.open_journal(name, "group") for _ in rows]
         seen, stamp, snapshot = (await journals[0].snapshots())[0]
         assert snapshot == b""

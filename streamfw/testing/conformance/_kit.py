@@ -125,7 +125,8 @@ class Member:
             await asyncio.wait({self._pending}, timeout=max(0.0, deadline - time.monotonic()))
             if not self._pending.done():
                 return []
-            task, self._pending = self._pending, None
+            task = self._pending
+            self._pending = None
             try:
                 return self._checked(task.result())
             except BrokerError as error:
@@ -199,7 +200,8 @@ class Member:
         if self._pending is not None:
             await asyncio.wait({self._pending}, timeout=self._patience)
             assert self._pending.done(), f"stop() did not end the pending fetch within {self._patience} s"
-            task, self._pending = self._pending, None
+            task = self._pending
+            self._pending = None
             try:
                 brought = list(task.result())
             except BrokerError as error:

@@ -77,7 +77,8 @@ class LifecycleConformance(ConformanceKit):
         self, broker: Broker, name: str, turns: int
     ) -> None:
         """A cancellation `turns` turns of the event loop after the start of the closing leaves no task behind."""
-        entered, leave = asyncio.Event(), asyncio.Event()
+        entered = asyncio.Event()
+        leave = asyncio.Event()
 
         async def use() -> None:
             async with broker.connect() as connection:
@@ -143,7 +144,8 @@ class LifecycleConformance(ConformanceKit):
             await member.send(name, b"x")
             taken = await member.take(1)
             await member.acknowledge(taken)
-        source, connection = member.source, member.connection
+        source = member.source
+        connection = member.connection
         now = asyncio.get_running_loop().time()
         for call in (
             lambda: source.fetch(1, 1000),

@@ -78,7 +78,8 @@ class CrashPromises(PromiseKit):
     @Check("delivery", kills=True)
     async def test_a_crash_loses_no_waiting_retry_and_nothing_that_was_fetched_ahead(self, cell: Cell) -> None:
         victim = await cell.start(prefetch=50, lease=SHORT, static=True)
-        retried, held = cell.item("retried", "pause pass"), cell.item("held", "hold pass")
+        retried = cell.item("retried", "pause pass")
+        held = cell.item("held", "hold pass")
         items = await cell.publish(retried)
         await cell.until_ended(retried)
         items += await cell.publish(cell.item("retried"), held, *cell.items(3, "held"), *cell.items(20))

@@ -98,7 +98,8 @@ async def _until_stored(cell: Cell, accepted: Sequence[Item], when: str) -> None
 
 async def _publish_and_die(cell: Cell, calls: list[list[Item]], in_outage: bool, timeout: float) -> Entry:
     """Return the publisher's note: the items that were accepted, and the `count` of its connections."""
-    first, client = cell.item("first"), cell.plan(groups=())
+    first = cell.item("first")
+    client = cell.plan(groups=())
     plan = _Publisher(site=cell.site, client=client, first=first, calls=calls, in_outage=in_outage, timeout=timeout)
     publisher = cell.launch_plan(plan)
     await cell.until("the publisher has died", lambda: not publisher.alive(), patience=2 + int(timeout))
@@ -122,7 +123,8 @@ class PublishPromises(PromiseKit):
     async def test_what_only_the_server_finds_too_large_is_refused_or_stored(self, cell: Cell) -> None:
         """A client checks the size of bodies. It may not know the server's limit for headers and dead letters."""
         await cell.register()
-        name, limit = cell.site.name, min(cell.capabilities.max_body or MIB, 16 * MIB)
+        name = cell.site.name
+        limit = min(cell.capabilities.max_body or MIB, 16 * MIB)
         padding = Headers({f"pad{number}": "x" * 10_000 for number in range(10)})
         messages = [
             _message(name, cell.item("small")),

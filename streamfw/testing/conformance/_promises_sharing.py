@@ -91,7 +91,8 @@ class SharingPromises(PromiseKit):
     ) -> None:
         await cell.start(**options)
         long = cell.item("long", "hold")
-        first, quick = cell.items(200), cell.items(5, "behind{}")
+        first = cell.items(200)
+        quick = cell.items(5, "behind{}")
         if cell.claims_together:  # after an idle moment, the long job would have a claim to itself
             await cell.publish(*first, long, *quick)
         else:

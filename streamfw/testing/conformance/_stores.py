@@ -94,7 +94,9 @@ class ContractsConformance(StoreKit):
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
         await needs_contract(broker, connected_store, MarkStore, "marks")
-        marks, old, new = MarkStore.of(connected_store).marks(), f"old/{name}", f"new/{name}"
+        marks = MarkStore.of(connected_store).marks()
+        old = f"old/{name}"
+        new = f"new/{name}"
         await marks.own(old)
         assert await marks.claim(name, ["a", "b"], old, 3600) == {}
         await marks.renew(old, 0, [(name, "a")])
@@ -112,7 +114,8 @@ class ContractsConformance(StoreKit):
         # A store that offers them by a flag is older than `add_in`.
         if not (isinstance(connected_store, TrackedStore) and broker.offers(Transactions)):
             pytest.skip("the broker has no TrackedStore with Transactions")
-        tracked, message = connected_store.tracked(), outgoing(name)
+        tracked = connected_store.tracked()
+        message = outgoing(name)
         assert not await tracked.due(name, 3600, 10)
         assert type(tracked).add_in is not TrackedMessages.add_in, "a store with transactions implements add_in"
         for commits in (False, True):
@@ -152,7 +155,8 @@ class ContractsConformance(StoreKit):
         for app, seconds in (("gone", 0), ("shop", 3600)):
             registry = RelayStore.of(connected_store).relays()
             await registry.announce(name, KnownRelay(app, f"memory://{app}"), seconds)
-        left, own = f"{name}.to-gone", f"{name}.to-shop"
+        left = f"{name}.to-gone"
+        own = f"{name}.to-shop"
         assert not any(await connected_store.publish([outgoing(left, body, key="k") for body in (b"1", b"2")]))
         relays, filled = await registry.look(name)
         assert [(one.app, one.alive) for one in relays] == [("shop", True), ("gone", False)]
@@ -167,7 +171,9 @@ class ContractsConformance(StoreKit):
         self, broker: Broker, connected_store: Connection, name: str
     ) -> None:
         await needs_contract(broker, connected_store, RelayStore, "relays")
-        registry, left, own = RelayStore.of(connected_store).relays(), f"{name}.to-gone", f"{name}.to-shop"
+        registry = RelayStore.of(connected_store).relays()
+        left = f"{name}.to-gone"
+        own = f"{name}.to-shop"
         await registry.announce(name, KnownRelay("shop", "memory://shop"), 3600)
         source = OutboxSources.of(broker).ordered_source(left)
         source = None if isinstance(source, str) else source

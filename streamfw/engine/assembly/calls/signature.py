@@ -64,14 +64,16 @@ def compile_call(
         components=components,
         placeholders=placeholders,
     )
-    reader, providers = read(), Providers()
+    reader = read()
+    providers = Providers()
     if reader.dependent or dependencies:
         may_be_body = not periodic and reader.body is None and len(reader.dependent) == 1 and not dependencies
         providers = read_providers(reader, dependencies)
         if may_be_body and (plain_reader := _depends_as_body(read(), reader)) is not None:
             body_decoding(plain_reader, codec, decoder)
             if not plain_reader.errors:
-                reader, providers = plain_reader, Providers()
+                reader = plain_reader
+                providers = Providers()
     for mistake in providers.context_mistakes:
         reader.error(mistake)
     reader.refuse_further_bodies()

@@ -315,7 +315,8 @@ class ParameterReader:
         return True
 
     def _by_type(self, parameter: Parameter, hint: Any) -> bool:
-        name, kind = parameter.name, unmarked(hint)[0]
+        name = parameter.name
+        kind = unmarked(hint)[0]
         depends = dependency_in(hint, parameter.default) is not None
         if kind is Progress:
             self.define("_progress", PROGRESS.get)

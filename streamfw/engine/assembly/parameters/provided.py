@@ -37,15 +37,18 @@ __all__ = ["provided"]
 def provided(handler: Callable[..., Any], needs: Mapping[str, Provider]) -> Callable[..., Any]:
     """Return a function like `handler`, whose keywords also have the values that its providers ask for. `needs` has
     the providers by parameter. Those whose name begins with a digit have none."""
-    numbers, stand_ins = count(), dict[Hashable, Callable[..., Any]]()
+    numbers = count()
+    stand_ins = dict[Hashable, Callable[..., Any]]()
 
     def stand_in(needs: Mapping[str, Provider], call: Callable[[_Run, dict[str, Any]], Awaitable[Any]]) -> Any:
         names = {f"value{next(numbers)}": name for name in needs}  # fast-depends passes equal names on to others
         parameters = [inspect.Parameter("run", inspect.Parameter.KEYWORD_ONLY)]
         for name, one in zip(names, needs.values(), strict=True):
-            function, cached = stand_in(one.needs, partial(_Run.provide, provider=one)), False
+            function = stand_in(one.needs, partial(_Run.provide, provider=one))
+            cached = False
             if not one.of_fastapi and one.marker.use_cache:  # FastAPI calls what a cached provider needs again
-                function, cached = stand_ins.setdefault(_key(one), function), True
+                function = stand_ins.setdefault(_key(one), function)
+                cached = True
             marker = fast_depends.Depends(function, use_cache=cached, cast=_is_validated(one))
             kind = one.kind if _is_validated(one) else Any
             parameters.append(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=marker, annotation=kind))
@@ -99,8 +102,10 @@ class _Run:
     """The providers of one message. Those of FastAPI's ``scope="function"`` are in `inner`, and end first."""
 
     def __init__(self, values: dict[str, Any], in_handler_thread: bool) -> None:
-        self.values, self.in_handler_thread = values, in_handler_thread
-        self.outer, self.inner = AsyncExitStack(), AsyncExitStack()
+        self.values = values
+        self.in_handler_thread = in_handler_thread
+        self.outer = AsyncExitStack()
+        self.inner = AsyncExitStack()
         self._cache: dict[Hashable, object] = {}
 
     async def provide(self, needed: dict[str, Any], provider: Provider) -> object:
@@ -115,7 +120,8 @@ class _Run:
         return value
 
     async def _value(self, provider: Provider, call: Callable[[], Any]) -> object:
-        stack, context = self.inner if _is_inner(provider) else self.outer, copy_context()
+        stack = self.inner if _is_inner(provider) else self.outer
+        context = copy_context()
         functions = function_of(provider.call), inspect.unwrap(function_of(provider.call))
         if any(map(inspect.isasyncgenfunction, functions)):
             made = call()  # a context manager already, under its decorator
@@ -124,7 +130,9 @@ class _Run:
             stack.push_async_exit(lambda *error: self._awaited(manager.__aexit__(*error)))
             return value
         if any(map(inspect.isgeneratorfunction, functions)):
-            made, entered = call(), ExitStack()  # a cancellation may come while it is entered
+            # A cancellation may come while it is entered.
+            made = call()
+            entered = ExitStack()
             manager = contextmanager(lambda: made)() if inspect.isgenerator(made) else made
             stack.push_async_exit(partial(self._blocking, context, entered.__exit__))
             return await self._blocking(context, entered.enter_context, manager)
@@ -152,7 +160,9 @@ def _handed_over(step: Awaitable[Any]) -> Generator[Any, Any, Any]:
 
 def _in_this_thread(work: Any) -> Any:
     """Run a coroutine, and the steps that it hands over in the event loop. All have one context."""
-    context, resume, value = copy_context(), work.send, None
+    context = copy_context()
+    resume = work.send
+    value = None
 
     async def in_loop(step: Any) -> object:
         return await asyncio.create_task(step, context=context)
@@ -163,6 +173,8 @@ def _in_this_thread(work: Any) -> Any:
         except StopIteration as end:
             return end.value
         try:
-            resume, value = work.send, anyio.from_thread.run(in_loop, step)
+            resume = work.send
+            value = anyio.from_thread.run(in_loop, step)
         except BaseException as error:
-            resume, value = work.throw, error
+            resume = work.throw
+            value = error

@@ -51,7 +51,8 @@ class _Argument(str):
     @classmethod
     def of(cls, provider: Provider, parameter: str, number: int) -> _Argument:
         name = cls(re.sub(r"\W", "_", f"{provider.name.rpartition('.')[2]}_{parameter}_{number}"))
-        name.written, name._provider = parameter, provider.name
+        name.written = parameter
+        name._provider = provider.name
         return name
 
     def __repr__(self) -> str:
@@ -231,7 +232,8 @@ def _from_body(reader: ParameterReader, provider: Provider, parameter: Parameter
     FastAPI passes the body to a parameter whose type cannot come from a query string. FastStream also passes the body's
     fields, by their names.
     """
-    simple, required = class_of(kind) in _OF_QUERIES, parameter.default is Parameter.empty
+    simple = class_of(kind) in _OF_QUERIES
+    required = parameter.default is Parameter.empty
     if reader.body is None and required and kind is not Parameter.empty and not (simple and provider.of_fastapi):
         reader.decode_body_as(parameter.name, kind)
     if reader.body is None:
@@ -253,7 +255,8 @@ def _has_field(body: Any, name: str, simple: bool) -> bool:
 
 
 def _field(body: object, parameter: Parameter) -> object:
-    name, default = parameter.name, parameter.default
+    name = parameter.name
+    default = parameter.default
     value = body.get(name, default) if isinstance(body, Mapping) else getattr(body, name, default)
     if value is Parameter.empty:
         raise ArgumentError(f"the body has no field {name!r}, which a provider takes")

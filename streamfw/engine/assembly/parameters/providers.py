@@ -59,12 +59,14 @@ class Provider:
     """
 
     def __init__(self, marker: Any, hint: Any) -> None:
-        self.marker, self.kind = marker, unmarked(_without_alias(hint))[0]
+        self.marker = marker
+        self.kind = unmarked(_without_alias(hint))[0]
         self.original = marker.dependency or self.kind
         if not callable(self.original) or self.original is inspect.Parameter.empty:
             raise TypeError(f"Depends takes a function or a class, not {marker.dependency!r}")
         self.call = next((new for old, new in OVERRIDES.get({}).items() if old == self.original), self.original)
-        self.name, self.of_fastapi = name_of(self.call), not hasattr(marker, "cast")
+        self.name = name_of(self.call)
+        self.of_fastapi = not hasattr(marker, "cast")
         if getattr(marker, "scope", None) == "lifespan":
             raise TypeError(f"{self.name} has scope='lifespan': yield its value in the app's lifespan, and take State")
         if getattr(marker, "max_concurrency", None):

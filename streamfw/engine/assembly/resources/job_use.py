@@ -53,7 +53,8 @@ class JobUse:
         for name in brokers:
             if (used := outbox.of(name)) and used.store in brokers and brokers[used.store].offers(JobStore):
                 self.foreign_jobs[name] = partial(cancel_discarded, partial(connection, used.store))
-        self._given, self._app = [one for one in components if isinstance(one, Jobs)], app
+        self._given = [one for one in components if isinstance(one, Jobs)]
+        self._app = app
         self.keeper: Keeper | None = None
         self._groups = defaultdict[str, list[str]](list)  # by name
         if not self._given or any(self._given[0].check(ComponentUse(brokers=brokers, subscribers=(), publishes=False))):
@@ -62,7 +63,8 @@ class JobUse:
         relayed = {name: used for name in brokers if (used := outbox.of(name)) and used.store == jobs.store}
         twin = store.twin if jobs.store == store.name else None
         atomic = {**relayed, jobs.store: None}
-        keep, names = jobs.keep.total_seconds(), frozenset(jobs.names)
+        keep = jobs.keep.total_seconds()
+        names = frozenset(jobs.names)
         self.keeper = Keeper(Sender(jobs.store, twin, keep, names, paths, atomic, broker_of, jobs.detailed))
         jobs.attach(self.keeper)
 

@@ -46,7 +46,10 @@ class OutboxUse:
     """The outbox of an app, or none. An app with a store has one."""
 
     def __init__(self, app: AppDeclaration, brokers: Mapping[str, Broker], store: StoreUse) -> None:
-        outbox, self._forward, self.brokers, self._store = app.outbox, app.forward, brokers, store
+        outbox = app.outbox
+        self._forward = app.forward
+        self.brokers = brokers
+        self._store = store
         self._connection = app.connection
         self._named = outbox is not None and outbox.store is not APP_STORE
         if outbox is None and store.name is not None:
@@ -65,7 +68,8 @@ class OutboxUse:
 
     def destinations(self, app: AppDeclaration, declared: Sequence[Declaration]) -> dict[str, Destination]:
         """Return how messages are published on each broker. Also tell each `Tracked` which app it works for."""
-        outbox, app_name = self._outbox or Outbox(), app.settings.name
+        outbox = self._outbox or Outbox()
+        app_name = app.settings.name
         stores = set() if self._outbox is None else {outbox.store}
         trackers = [one for one in components_among(app.publish_middleware) if isinstance(one, Tracked)]
         for tracked in trackers:
@@ -111,7 +115,8 @@ class OutboxUse:
         return found
 
     def _slot_health(self) -> list[Component]:
-        outbox, targets = self._outbox, [name for name in self.brokers if self.of(name)]
+        outbox = self._outbox
+        targets = [name for name in self.brokers if self.of(name)]
         if outbox is None or not outbox.emit or not targets or any(self.mistakes()):
             return []
         store = self.brokers[outbox.store]
@@ -134,7 +139,9 @@ class OutboxUse:
         return waiting
 
     def _waiting_for(self, name: str, outbox: Outbox) -> Waiting:
-        origin, queue, routes = self._origins[name], queue_of(name), routes_of(self.brokers[name])
+        origin = self._origins[name]
+        queue = queue_of(name)
+        routes = routes_of(self.brokers[name])
         by_target = outbox.emit and self.brokers[outbox.store].offers(RelayStore)
         addresses = Addresses(queue, origin, spelt(outbox.aliases), partial(self._connection, outbox.store))
         return Waiting(outbox.store, name, origin, addresses, by_target, lambda to: routes and routes.table_of(to))

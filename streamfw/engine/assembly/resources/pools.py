@@ -27,7 +27,8 @@ class Pools(Component):
     name = "pools"
 
     def __init__(self, brokers: Mapping[str, Broker], store: StoreUse) -> None:
-        self._brokers, self._store = brokers, store
+        self._brokers = brokers
+        self._store = store
         self.borrowers: list[tuple[Compiled, str, str, bool]] = []
 
     def lend(self, d: Declaration, database: str | None, compiled: Compiled) -> Iterator[str]:

@@ -69,7 +69,8 @@ class PublisherUse:
             publisher.bind(self._services.paths[broker])
 
     def _add(self, publisher: Publisher[Any], where: str) -> None:
-        brokers, tables = self._services.brokers, self._services.tables
+        brokers = self._services.brokers
+        tables = self._services.tables
         if publisher.broker not in brokers:
             self._findings.unknown_broker(where, publisher.broker, brokers)
             return

@@ -56,16 +56,19 @@ class StoreUse:
         self, name: str | None, brokers: Mapping[str, Broker], declared: Sequence[Declaration], parts: Sequence[object]
     ) -> None:
         """Give the store to those `parts` that name none: the outbox and the components."""
-        self._brokers, self.name = brokers, name
+        self._brokers = brokers
+        self.name = name
         self.twin: str | None = None
         unnamed = [one for one in parts if isinstance(one, Inbox | Tracked | Jobs)]
         for one in unnamed:
             one.use_store(None)  # an earlier build may have given it another
         named = [getattr(one, "store", None) for one in parts] + [requested_database(d, None) for d in declared]
         if name is not None and name != "default" and name not in named and "default" in brokers:
-            store, default = brokers[name], brokers["default"]
+            store = brokers[name]
+            default = brokers["default"]
             if store.offers(SqlStore) and same_broker(store.address(), default.address()):
-                self.name, self.twin = "default", name
+                self.name = "default"
+                self.twin = name
         for one in unnamed:
             one.use_store(self.name)
         self.added: list[Inbox] = []

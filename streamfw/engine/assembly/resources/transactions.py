@@ -46,7 +46,8 @@ class TransactionUse:
     def __init__(
         self, brokers: Mapping[str, Broker], components: Sequence[Component], connection: Callable[[str], Connection]
     ) -> None:
-        self._brokers, self._connection = brokers, connection
+        self._brokers = brokers
+        self._connection = connection
         self._given = [one for one in components if isinstance(one, Orm)]
         self.orms = list(self._given)
         if any(broker.offers(SqlStore) for broker in brokers.values()):

@@ -105,7 +105,8 @@ class HandlerCompiler:
         return call
 
     def _compile_signature(self, d: Declaration, is_transactional: bool, decoder: DecoderOfSource) -> Compiled | None:
-        app, broker = self._services.app, self._services.brokers.get(d.broker)
+        app = self._services.app
+        broker = self._services.brokers.get(d.broker)
         codec = d.codec or app.codec
         if codec_mistake(codec) is not None:  # The check of the options reports that mistake.
             codec = JsonCodec()

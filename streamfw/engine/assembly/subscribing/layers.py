@@ -71,7 +71,8 @@ def layered(
     log = SubscriberLog(d.where, subscription)
     # A relay reports its own failures, and the subscribers decide what expiry means.
     is_relay = any(isinstance(layer, Relay) for layer in d.middleware)
-    tell, streak = telling(log.failed, using.middleware), Streak(log, d.batch is not None)
+    tell = telling(log.failed, using.middleware)
+    streak = Streak(log, d.batch is not None)
 
     def told(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
         tell(message, error, outcome, by_rule)

@@ -105,7 +105,8 @@ class SubscriberBuilder:
 
     def _build(self, declared: Declaration, letters_of: BuiltSubscriber | None = None) -> BuiltSubscriber | None:
         """Return the subscriber, ready to be opened. If it has mistakes, report all of them and return None."""
-        services, findings = self._services, self._findings
+        services = self._services
+        findings = self._findings
         errors_before = len(findings.errors)
         d = self._selection.checked(declared)
         requested = requested_database(d, self._selection.transactional(d))
@@ -288,7 +289,8 @@ class SubscriberBuilder:
         letters_of: BuiltSubscriber | None,
         model: BuiltSubscriber | None = None,
     ) -> BuiltSubscriber:
-        d, services = resolved.declaration, self._services
+        d = resolved.declaration
+        services = self._services
         transaction = resolved.transaction
         calls, read_type = inner
         if d.switch is None or read_type is None:
@@ -380,7 +382,8 @@ def _supplied_by(store: str | None, resolved: _Resolved) -> Iterator[str]:
     """Yield what the app's store supplies for a subscriber; see `BuiltSubscriber.from_store`."""
     if store is None:
         return
-    d, source = resolved.declaration, resolved.subscription.source
+    d = resolved.declaration
+    source = resolved.subscription.source
     if resolved.transaction.requires_inbox and resolved.transaction.database == store:
         yield "transaction"
     if d.schedule is not None and d.publishes_on not in (None, d.broker):

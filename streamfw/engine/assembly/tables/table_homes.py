@@ -32,7 +32,8 @@ class TableHomes:
     """
 
     def __init__(self, brokers: Mapping[str, Broker], store: str | None, found_in_store: Collection[str]) -> None:
-        self._brokers, self._found_in_store = brokers, found_in_store
+        self._brokers = brokers
+        self._found_in_store = found_in_store
         self._store = store if store is not None and _is_apart(store, brokers) else None
         self._read_in_store: set[str] = set()
         self.moved: dict[str, str] = {}

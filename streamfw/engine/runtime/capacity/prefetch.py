@@ -63,8 +63,10 @@ class Prefetch:
     def adapt(self, finished: int, now: float, idle_worker: bool) -> None:
         """Set the size, when it is `due`. `finished`: total number of finished messages. `idle_worker`: a worker had
         nothing to do before this fetch."""
-        before, looked = self._before, self._looked
-        self._before, self._looked = finished, now
+        before = self._before
+        looked = self._looked
+        self._before = finished
+        self._looked = now
         if looked is None:
             return
         seconds = max(now - looked, 1e-6)

@@ -48,8 +48,13 @@ class Room:
         troubles: Troubles,
         log: SubscriberLog,
     ) -> None:
-        self._plan, self._lanes, self._pool, self._settler = plan, lanes, worker_pool, settler
-        self._counters, self._troubles, self._log = counters, troubles, log
+        self._plan = plan
+        self._lanes = lanes
+        self._pool = worker_pool
+        self._settler = settler
+        self._counters = counters
+        self._troubles = troubles
+        self._log = log
         self._turns = turns
         caps = plan.capabilities
         at_work = plan.workers * (plan.batch.size if plan.batch else 1)
@@ -105,7 +110,8 @@ class Room:
             return int(self.in_flight <= self.kept_before_probe)
         if self._turns.is_owed and self.in_flight < self._plan.held and self.prefetch.room(0, self.in_flight) > 0:
             return 1  # Due retries fill the prefetch, and would keep the backlog out for as long as they fail.
-        plan, lanes = self._plan, self._lanes
+        plan = self._plan
+        lanes = self._lanes
         if plan.batch and self.gives_back and self.prefetch.nothing_ahead and self._all_at_work:
             # All workers are busy with slow batches. If those batches are not full, there seems to be room, but a
             # further message would find no worker and be given back.

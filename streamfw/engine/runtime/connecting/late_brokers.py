@@ -38,7 +38,9 @@ class LateBrokers:
     ) -> None:
         self._wait = wait
         self._states: dict[str, Reachability] = {}
-        self._connections, self._join, self._failed = connections, join, failed
+        self._connections = connections
+        self._join = join
+        self._failed = failed
         self._troubles: dict[str, Trouble] = {}
         self._connecting: dict[str, asyncio.Task[None]] = {}
         self._is_joining = False

@@ -89,7 +89,8 @@ class Arrival:
 
     def __init__(self, reason: Callable[[], str], seconds: float | None) -> None:
         self.over = asyncio.Event()
-        self._reason, self._seconds = reason, seconds
+        self._reason = reason
+        self._seconds = seconds
 
     async def wait(self, at_most: float | None = None) -> float:
         """Wait for the broker, and return the seconds that have passed. Returns also if it does not come."""

@@ -29,9 +29,15 @@ class Fetcher:
     def __init__(
         self, plan: Plan, life: Life, flow: Flow, surplus: Surplus, reopener: Reopener, handover: Handover
     ) -> None:
-        self._plan, self._life, self._flow = plan, life, flow
-        self._surplus, self._reopener, self._handover = surplus, reopener, handover
-        self._room, self._pool, self._counters = flow.room, flow.worker_pool, flow.counters
+        self._plan = plan
+        self._life = life
+        self._flow = flow
+        self._surplus = surplus
+        self._reopener = reopener
+        self._handover = handover
+        self._room = flow.room
+        self._pool = flow.worker_pool
+        self._counters = flow.counters
         self._last_seen = (0, plan.clock())  # the count of fetched messages, and the time when a tick first saw it
         self._starved = False  # Retries wait, and workers were idle until the current fetch returned.
         self._ticker: asyncio.TimerHandle | None = None
@@ -39,8 +45,15 @@ class Fetcher:
 
     async def run(self) -> None:
         """Fetch whenever there is room, until the pump stops. Raises a `BrokerError` that is not transient."""
-        life, room, pool, surplus, handover = self._life, self._room, self._pool, self._surplus, self._handover
-        fetch, prefetch, retries, workers = life.source.fetch, room.prefetch, self._flow.retries, self._plan.workers
+        life = self._life
+        room = self._room
+        pool = self._pool
+        surplus = self._surplus
+        handover = self._handover
+        fetch = life.source.fetch
+        prefetch = room.prefetch
+        retries = self._flow.retries
+        workers = self._plan.workers
         while not self._life.stopping:
             wanted = room.wanted()
             if not wanted:
@@ -136,7 +149,9 @@ class Fetcher:
             self._look_soon()
 
     def _adapt(self) -> None:
-        now, pool, prefetch = self._plan.clock(), self._pool, self._room.prefetch
+        now = self._plan.clock()
+        pool = self._pool
+        prefetch = self._room.prefetch
         waiting = len(pool.ready) + len(pool.shelf or ()) + self._flow.lanes.parked
         taken = self._counters.fetched - self._surplus.given_back - waiting
         if prefetch.due(taken, now):

@@ -25,8 +25,11 @@ class Reopener:
     """
 
     def __init__(self, plan: Plan, life: Life, flow: Flow, holds: Holds) -> None:
-        self._plan, self._life, self._holds = plan, life, holds
-        self._counters, self._troubles = flow.counters, flow.troubles
+        self._plan = plan
+        self._life = life
+        self._holds = holds
+        self._counters = flow.counters
+        self._troubles = flow.troubles
         self._woken = Signal()
         self._attempts = 0
         self._fetched_before = 0  # the count of fetched messages at the last reopening
@@ -37,7 +40,8 @@ class Reopener:
 
         Raises a `BrokerError` that is not transient.
         """
-        plan, life = self._plan, self._life
+        plan = self._plan
+        life = self._life
         self._troubles.note("fetching", error)
         if self._counters.fetched > self._fetched_before or plan.clock() - self._reopened_at > CALM:
             self._attempts = 0

@@ -32,8 +32,11 @@ class Surplus:
     """
 
     def __init__(self, plan: Plan, life: Life, flow: Flow) -> None:
-        self._plan, self._life, self._flow = plan, life, flow
-        self._pool, self._room = flow.worker_pool, flow.room
+        self._plan = plan
+        self._life = life
+        self._flow = flow
+        self._pool = flow.worker_pool
+        self._room = flow.room
         self.given_back = 0
         self.released_lanes: set[Hashable] = set()
         self._offered: set[str] = set()  # the ids of the messages that were released although they had a turn

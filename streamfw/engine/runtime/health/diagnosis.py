@@ -32,13 +32,19 @@ class Examiner:
     """Reads the parts of one pump and changes nothing, so any thread may use it."""
 
     def __init__(self, plan: Plan, life: Life, flow: Flow, fetcher: Fetcher, control: Control, stall: Stall) -> None:
-        self._plan, self._life, self._flow = plan, life, flow
-        self._fetcher, self._control, self._evidence = fetcher, control, stall
-        self._pool, self._room = flow.worker_pool, flow.room
+        self._plan = plan
+        self._life = life
+        self._flow = flow
+        self._fetcher = fetcher
+        self._control = control
+        self._evidence = stall
+        self._pool = flow.worker_pool
+        self._room = flow.room
 
     def diagnose(self) -> Diagnosis:
         """Return the state of the pump. The state is not `ok` if no message can make progress."""
-        phase, error = self._life.phase, self._life.error
+        phase = self._life.phase
+        error = self._life.error
         if phase != "live":
             return Diagnosis("stopped", f"{phase}: {error}" if error else phase, False)
         problem = self._trouble() or self._overdue() or self._crowded() or self._source_trouble()
@@ -197,7 +203,8 @@ class Examiner:
 
     def _without_free_worker(self, longest: str) -> Diagnosis:
         """Describe a pump whose workers are all busy. If a limit caps their number, name the limit as the cause."""
-        workers, limiter = self._plan.workers, self._plan.limiter
+        workers = self._plan.workers
+        limiter = self._plan.limiter
         if limiter is not None and limiter.caps(workers):
             return Diagnosis("limited", f"the limit of this process ({workers}) is reached{longest}")
         return Diagnosis("busy", f"all workers are busy ({workers}){longest}")

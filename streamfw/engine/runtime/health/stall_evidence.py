@@ -58,7 +58,9 @@ class Stall:
             self._marks = frozenset(marks)
             self.seconds += waited
         else:
-            self._marks, self.seconds, self._reason = frozenset(marks), 0.0, None
+            self._marks = frozenset(marks)
+            self.seconds = 0.0
+            self._reason = None
         self._backlog = backlog
 
     def judge(self, where: str, timeout: float, reason: str) -> None:

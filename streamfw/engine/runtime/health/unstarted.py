@@ -26,14 +26,17 @@ class Unstarted:
     """
 
     def __init__(self, plan: Plan, flow: Flow) -> None:
-        self._flow, self._pool, self._lanes = flow, flow.worker_pool, flow.lanes
+        self._flow = flow
+        self._pool = flow.worker_pool
+        self._lanes = flow.lanes
         self._is_relay = outbox_wait(plan.subscription.name) is not None
         self._is_own_table = isinstance(plan.subscription.source, QueueTable)
         self._first_seen: dict[tuple[str, int], float] = {}
 
     def read(self) -> tuple[int, float]:
         """Return their number, and the seconds since the oldest became due. Thread-safe."""
-        now, messages = wall_time(), self._messages()
+        now = wall_time()
+        messages = self._messages()
         dated: list[Delivery] = []
         first_seen: dict[tuple[str, int], float] = {}
         for one in messages:
@@ -48,7 +51,8 @@ class Unstarted:
 
     def _messages(self) -> list[Delivery]:
         """Each collection is copied in one step, because this may be another thread."""
-        pool, lanes = self._pool, self._lanes
+        pool = self._pool
+        lanes = self._lanes
         found = [*pool.ready, *(pool.shelf or ())]
         for parked in list(lanes.table.values()):
             found.extend(parked or ())

@@ -49,7 +49,9 @@ class Handover:
     messages with a key."""
 
     def __init__(self, slots: set[Slot], ordered: bool, clock: Callable[[], float], by_key: bool = False) -> None:
-        self._slots, self._ordered, self._clock = slots, ordered, clock
+        self._slots = slots
+        self._ordered = ordered
+        self._clock = clock
         self._by_key = by_key
         self._tick_due = self._beat_due = math.inf
         self._unblocked_at = self._vouched_until = -math.inf
@@ -72,12 +74,14 @@ class Handover:
 
     def watch(self) -> None:
         """Look for blocks of the event loop more often, as long as handlers run."""
-        self.is_unwatched, self._beat_due = False, self._clock() + _BEAT
+        self.is_unwatched = False
+        self._beat_due = self._clock() + _BEAT
         asyncio.get_running_loop().call_later(_BEAT, self._beat)
 
     def _beat(self) -> None:
         self._look_for_block()
-        self.is_unwatched, self._beat_due = True, math.inf
+        self.is_unwatched = True
+        self._beat_due = math.inf
         if self._is_busy:
             self.watch()
 
@@ -107,8 +111,10 @@ class Handover:
     async def finish(self, seconds: float, gone: Callable[[Delivery], bool]) -> bool:
         """See `PumpControl.hand_over`."""
         loop = asyncio.get_running_loop()
-        deadline, patient_until = loop.time() + seconds, loop.time() + _PATIENCE * seconds
-        repeated, self._interrupted = self._interrupted, _ids(self._running(gone))
+        deadline = loop.time() + seconds
+        patient_until = loop.time() + _PATIENCE * seconds
+        repeated = self._interrupted
+        self._interrupted = _ids(self._running(gone))
         while running := self._running(gone):
             for slot in running:
                 may_wait = self.is_patient or not repeated.isdisjoint(_ids([slot]))

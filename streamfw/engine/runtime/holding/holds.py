@@ -26,8 +26,13 @@ class Holds:
     """The holds of one pump."""
 
     def __init__(self, plan: Plan, flow: Flow, handover: Handover) -> None:
-        self._plan, self._flow, self._handover = plan, flow, handover
-        self._pool, self._lanes, self._settler, self._room = flow.worker_pool, flow.lanes, flow.settler, flow.room
+        self._plan = plan
+        self._flow = flow
+        self._handover = handover
+        self._pool = flow.worker_pool
+        self._lanes = flow.lanes
+        self._settler = flow.settler
+        self._room = flow.room
         self._on_hold = False  # by the source
         self._aside = False  # by `Solo`
         self._paused = False
@@ -94,7 +99,8 @@ class Holds:
 
     def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
         """See `PumpControl.release`."""
-        on_hold, self._on_hold = self._on_hold, False
+        on_hold = self._on_hold
+        self._on_hold = False
         self._pool.in_doubt = False
         if not on_hold or self._pool.shelf is None:
             return ()
@@ -120,7 +126,8 @@ class Holds:
 
     def purge(self, drop: Callable[[Delivery], bool]) -> None:
         """Drop matching deliveries as `release` does, but let a hold by the source continue."""
-        on_hold, in_doubt = self._on_hold, self._pool.in_doubt
+        on_hold = self._on_hold
+        in_doubt = self._pool.in_doubt
         self.hold()
         self.release(drop)
         if on_hold:

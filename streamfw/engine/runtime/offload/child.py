@@ -120,8 +120,11 @@ class _Parent:
     """See `handler_process.PARENT`. The threads of a handler take turns."""
 
     def __init__(self, connection: socket.socket, read: Callable[[int], bytes]) -> None:
-        self._connection, self._read, self._pid = connection, read, os.getpid()
-        self.turn, self.waits = threading.Lock(), False
+        self._connection = connection
+        self._read = read
+        self._pid = os.getpid()
+        self.turn = threading.Lock()
+        self.waits = False
 
     def __call__(self, function: Callable[..., Any], *arguments: object) -> Any:
         try:
@@ -208,7 +211,9 @@ def _function(target: Target) -> Callable[..., Any]:
     for part in target.name.split("."):
         function = getattr(function, part)
     handler_process.HANDLERS.append(function)
-    body, position, codec = target.body, target.position, target.codec
+    body = target.body
+    position = target.position
+    codec = target.codec
     if body is None or codec is None:
         return typing.cast(Callable[..., Any], function)
     hint = hints_of(function)[body]

@@ -42,7 +42,8 @@ class Offload:
     """
 
     def __init__(self, threads: int, processes: int | None) -> None:
-        self._most_threads, self._most = threads, processes
+        self._most_threads = threads
+        self._most = processes
         self._threads: Threads | None = None
         self._targets: list[Target] = []
         self._workers = 0
@@ -85,7 +86,8 @@ class Offload:
         """Run the processes for the life of the app. Raises `BuildError` if a process cannot import a handler."""
         if self._threads is not None:
             self._threads.open()
-        self.loop, self.pid = asyncio.get_running_loop(), os.getpid()
+        self.pid = os.getpid()
+        self.loop = asyncio.get_running_loop()
         try:
             if not self._targets:
                 yield

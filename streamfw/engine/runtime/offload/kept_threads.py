@@ -64,7 +64,8 @@ class KeptThread:
     the task `driver`, although the call may go on."""
 
     def __init__(self, threads: KeptThreads, work: _Work, after: KeptThread | None) -> None:
-        self._threads, self._loop = threads, asyncio.get_running_loop()
+        self._threads = threads
+        self._loop = asyncio.get_running_loop()
         self._calls = SimpleQueue[_Work | None]()
         self._gate = threading.Lock()  # free only while the thread waits for a call
         self._gate.acquire()

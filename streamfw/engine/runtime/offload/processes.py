@@ -73,7 +73,9 @@ class Processes:
     Up to `spare` further children start when calls find no free one, and then stay."""
 
     def __init__(self, size: int, targets: Sequence[Target], app: object, owner: Supervisor, spare: int) -> None:
-        self._size, self._targets, self._app = size, targets, app
+        self._size = size
+        self._targets = targets
+        self._app = app
         self._spare = spare
         self._free: asyncio.LifoQueue[_Child] = asyncio.LifoQueue()  # the last used one is the warmest
         self._children: set[_Child] = set()

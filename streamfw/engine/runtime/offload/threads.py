@@ -40,14 +40,16 @@ class Threads:
     """Runs functions in threads of anyio, at most `limit` at a time. Or in the thread of a blocking test."""
 
     def __init__(self, limit: int, outliving: dict[Slot, ThreadCall] | None = None) -> None:
-        self._limit, self._host = limit, HOST.get()
+        self._limit = limit
+        self._host = HOST.get()
         self._outliving = {} if outliving is None else outliving
         self._limited: KeptThreads
         self._unlimited: KeptThreads
 
     def open(self) -> None:
         """Call it in the event loop that uses the threads."""
-        self._limited, self._unlimited = KeptThreads(self._limit), KeptThreads(math.inf)
+        self._limited = KeptThreads(self._limit)
+        self._unlimited = KeptThreads(math.inf)
 
     async def close(self) -> None:
         """Call it when the workers have ended."""
@@ -73,7 +75,8 @@ class Threads:
         if self._host is None:
             job = _Job(function, args, kwargs, slot, around_call)
             source = (self._limited if limited else self._unlimited).start(job.run)
-            driver, end = source.ended, source.waiter()
+            driver = source.ended
+            end = source.waiter()
         else:
             job = _Job(function, args, kwargs, slot, self._host.around_handler)
             driver = source = asyncio.get_running_loop().create_task(self._host.run_handler(job.run))
@@ -157,7 +160,10 @@ class _Job:
         slot: Slot | None,
         around: Around,
     ) -> None:
-        self._function, self._args, self._kwargs, self._slot = function, args, kwargs, slot
+        self._function = function
+        self._args = args
+        self._kwargs = kwargs
+        self._slot = slot
         self._around = around
         self._turn = threading.Lock()  # taken by the thread when it begins, or by the cancellation
         self._result: Any = None
@@ -173,7 +179,8 @@ class _Job:
         """Runs in the thread."""
         if not self._turn.acquire(blocking=False):
             return
-        slot, self.thread = self._slot, threading.get_ident()
+        slot = self._slot
+        self.thread = threading.get_ident()
         if slot is not None:
             slot.begin(in_thread=True)
         try:
@@ -190,7 +197,8 @@ class _Job:
 
     def result(self, where: str) -> Any:
         """Return or raise the function's result. Call it once."""
-        error, result = self._error, self._result
+        error = self._error
+        result = self._result
         self._error = self._result = None
         try:
             if error is not None:

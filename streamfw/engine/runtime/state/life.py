@@ -62,7 +62,8 @@ class Life:
     def fail(self, error: BaseException) -> None:
         """End the pump because of an error."""
         if self.phase != "stopped":
-            self.phase, self.error = "stopped", error
+            self.phase = "stopped"
+            self.error = error
             self._failed(error)
 
     def begin_drain(self) -> None:

@@ -43,7 +43,9 @@ class Streak:
     """The streak of one subscriber. `batch`: its handler takes lists."""
 
     def __init__(self, log: SubscriberLog, batch: bool, clock: Callable[[], float] = time.monotonic) -> None:
-        self._log, self._batch, self._clock = log, batch, clock
+        self._log = log
+        self._batch = batch
+        self._clock = clock
         self._acknowledged: Callable[[], int] = lambda: 0
         self._acknowledged_before = self._failures = 0
         self._number = 0  # of the current streak
@@ -65,10 +67,12 @@ class Streak:
         """End the current streak."""
         if self._timer is not None:
             self._timer.cancel()
-        self._acknowledged_before, self._failures = self._acknowledged(), 0
+        self._acknowledged_before = self._acknowledged()
+        self._failures = 0
         self._number += 1
         self._keys = set()
-        self._logged, self._timer = False, None
+        self._logged = False
+        self._timer = None
 
     def told(self, message: Message, error: BaseException | None, outcome: Outcome) -> None:
         """Note an outcome that is no acknowledgement. See `Policy`."""
@@ -115,7 +119,8 @@ class Streak:
         return is_first
 
     def _report(self) -> None:
-        self._timer, self._logged = None, True
+        self._timer = None
+        self._logged = True
         if (reason := self.reason) is not None:
             advice = "If other processes succeed, check the configuration and the network of this one"
             self._log(logging.WARNING, "%s. %s", reason, advice)

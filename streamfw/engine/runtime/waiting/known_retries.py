@@ -105,6 +105,7 @@ class KnownRetries:
 
     def waiting(self) -> list[WaitingRetry]:
         """Return the retries that are not due yet, each with its `due` as a Unix time."""
-        now, today = self._clock(), time.time()
+        now = self._clock()
+        today = time.time()
         waiting = [one for one in list(self.by_id.values()) if one.due > now]
         return [msgspec.structs.replace(one, due=today + one.due - now) for one in waiting]

@@ -37,7 +37,8 @@ class Lanes:
         self.retries: set[int] = set()  # the messages that wait after a failure, and not for a limit
         self._passed: set[int] = set()  # waiting messages that have given up their lanes
         self._timers: dict[int, tuple[asyncio.TimerHandle, Delivery, float]] = {}
-        self._again, self._clock = again, clock
+        self._again = again
+        self._clock = clock
 
     def park(self, lane: Hashable, delivery: Delivery) -> None:
         """Put a delivery behind those of its lane."""

@@ -16,7 +16,9 @@ class Postponed:
     """The due times of one pump, by the plan's clock. See `PumpControl.postpone`."""
 
     def __init__(self, plan: Plan, lanes: Lanes) -> None:
-        self._lanes, self._clock, self._holds_key = lanes, plan.clock, plan.retries_hold_key
+        self._lanes = lanes
+        self._clock = plan.clock
+        self._holds_key = plan.retries_hold_key
         self._due: dict[int, tuple[Delivery, float]] = {}  # the delivery is kept, so that its id is not used again
 
     def __bool__(self) -> bool:
@@ -43,7 +45,8 @@ class Postponed:
         begin: list[Delivery] = []
         behind: dict[Hashable, list[Delivery]] = {}
         for message in messages:
-            lane, pause = message.lane, self.pause_left(message)
+            lane = message.lane
+            pause = self.pause_left(message)
             holds_key = self._holds_key and lane is not None
             if lane in behind:
                 behind[lane].append(message)

@@ -56,7 +56,8 @@ class StallWatch:
     """Looks at the pumps and senders of an app, after `start`. `timeout` is in seconds."""
 
     def __init__(self, timeout: float, pumps: Callable[[], Sequence[Pump]], components: Sequence[Component]) -> None:
-        self._timeout, self._pumps = timeout, pumps
+        self._timeout = timeout
+        self._pumps = pumps
         self._senders = [(one, Stall(one.progress)) for one in components if isinstance(one, Sender)]
         self._pause = timeout / LOOKS
 
@@ -85,12 +86,15 @@ class StallWatch:
         await asyncio.gather(*looks)
 
     async def _look_at_pump(self, pump: Pump, waited: float) -> None:
-        stall, where, timeout = pump.stall, pump.plan.where, self._timeout
+        stall = pump.stall
+        where = pump.plan.where
+        timeout = self._timeout
         try:
             marks, first = await _due_for(pump)
         except Exception as error:  # the source reports its own outage
             logger.debug("%s: its due messages are unknown: %r", where, error)
-            marks, first = (), None
+            marks = ()
+            first = None
         if stall.has_moved():
             return
         stall.note(marks, waited, any_order=pump.plan.subscription.ordered_by is None)
@@ -147,7 +151,8 @@ def _may_wait_for_others(source: Source) -> bool:
 
 def _may_start(pump: Pump) -> bool:
     """Return whether a worker is idle, and the core knows no reason to wait."""
-    pool, limiter = pump.worker_pool, pump.plan.limiter
+    pool = pump.worker_pool
+    limiter = pump.plan.limiter
     if pump.state != "live" or pump.troubles or pump.control.solo.owner is not None:
         return False
     if limiter is not None and (limiter.in_line or limiter.share_is_used or limiter.waits_for_crew):

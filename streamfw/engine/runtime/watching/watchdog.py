@@ -38,14 +38,17 @@ class Watchdog:
     report. `blocks` counts the blocks."""
 
     def __init__(self, threshold: float, pumps: Callable[[], Sequence[Pump]]) -> None:
-        self._threshold, self._pumps = threshold, pumps
-        self._answered, self._stopped = threading.Event(), threading.Event()
+        self._threshold = threshold
+        self._pumps = pumps
+        self._answered = threading.Event()
+        self._stopped = threading.Event()
         self._answered_at = 0.0
         self.blocks = 0
 
     def start(self) -> None:
         """Called in the loop's thread."""
-        self._loop, self._ident = asyncio.get_running_loop(), threading.get_ident()
+        self._loop = asyncio.get_running_loop()
+        self._ident = threading.get_ident()
         self._thread = threading.Thread(target=self._watch, name="streamfw-watchdog", daemon=True)
         self._thread.start()
 
@@ -90,7 +93,8 @@ class Watchdog:
     def _tell(self) -> str:
         """Report that the loop is blocked. Return the name of the cause."""
         self.blocks += 1
-        where, who = stack_of(self._ident), self._who()
+        where = stack_of(self._ident)
+        who = self._who()
         logger.warning(
             "%s: blocks the event loop, for more than %g s now; nothing else runs meanwhile (a `def` handler would run "
             "in a thread). It is at:\n%s",

@@ -38,7 +38,8 @@ class BatchWorkerPool(WorkerPool):
     def __init__(self, plan: Plan, lanes: Lanes, events: PoolEvents, to_settle: Signal, done: list[Settlement]) -> None:
         super().__init__(plan, lanes, events, to_settle, done)
         assert plan.batch is not None
-        self.batch, self.decode = plan.batch, plan.decode
+        self.batch = plan.batch
+        self.decode = plan.decode
         self._commits_position = plan.subscription.transactional and plan.capabilities.settlement == "positional"
         self._transactional = plan.transactional
         self._retries_hold_key = plan.retries_hold_key and not plan.capabilities.overtaking
@@ -83,7 +84,8 @@ class BatchWorkerPool(WorkerPool):
         return self._work_batches(slot)
 
     async def _work_batches(self, slot: Slot) -> None:
-        clean, suspects = clean_context(), self.policy.suspects
+        clean = clean_context()
+        suspects = self.policy.suspects
         while True:
             while not self.ready or (self.member is not None and not self._takes_turn()):
                 if self.stopping:
@@ -179,7 +181,8 @@ class BatchWorkerPool(WorkerPool):
 
     async def _linger(self, messages: list[Delivery]) -> None:
         loop = asyncio.get_running_loop()
-        deadline, hurries = loop.time() + self.batch.wait, self.hurries
+        deadline = loop.time() + self.batch.wait
+        hurries = self.hurries
         if self.ready and self.idle:  # of another bundle
             self.wake()
         woken = Signal()

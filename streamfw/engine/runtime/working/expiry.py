@@ -41,7 +41,8 @@ class Expiry:
     check."""
 
     def __init__(self, plan: Plan) -> None:
-        self._plan, self._log = plan, SubscriberLog(plan.where, plan.subscription)
+        self._plan = plan
+        self._log = SubscriberLog(plan.where, plan.subscription)
         self.checks_all = plan.max_age is not None
         self._quiet_until: dict[str, float] = {}
         self._counts: dict[str, int] = {}
@@ -54,7 +55,8 @@ class Expiry:
 
     def deadline(self, message: Delivery) -> float:
         """Return when a message expires, in seconds since 1970. Infinite if it never does."""
-        raw, lifetime = message.raw_headers, self._plan.max_age or math.inf
+        raw = message.raw_headers
+        lifetime = self._plan.max_age or math.inf
         has_none = raw is None or raw is NO_HEADERS or (type(raw) is bytes and _IN_COLUMN not in raw)
         if self._plan.expired is None or (has_none and not self.checks_all):
             return math.inf

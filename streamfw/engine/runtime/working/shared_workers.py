@@ -54,7 +54,9 @@ class SharedWorkerPool(BatchWorkerPool):
 
     def _collect(self, messages: list[Delivery]) -> None:
         """Take a group, and leave idle workers their part."""
-        ready, table, alone = self.ready, self.lanes.table, self._alone
+        ready = self.ready
+        table = self.lanes.table
+        alone = self._alone
         size = min(self._size, math.ceil(len(ready) / (1 + len(self.idle) + self._spare)))
         if self.shelf is not None or self.clock() < self._contended_until:
             size = 1

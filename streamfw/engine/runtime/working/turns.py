@@ -30,7 +30,8 @@ class RetryLine:
     """The line of one pump. `is_owed`: the backlog has earned a turn, and none of its messages was ready."""
 
     def __init__(self, pool: WorkerPool, lanes: Lanes) -> None:
-        self._pool, self._lanes = pool, lanes
+        self._pool = pool
+        self._lanes = lanes
         self._last = 0  # the `id` of the latest message that has joined
         self._failures = 0
         self.is_owed = False
@@ -45,7 +46,8 @@ class RetryLine:
         pool.ready.rotate(-length)
         pool.front([delivery, *behind])
         pool.ready.rotate(length)
-        pool.line_at_most, self._last = length + 1, id(delivery)
+        pool.line_at_most = length + 1
+        self._last = id(delivery)
 
     def _length(self) -> int:
         """Return the length of the line. Thousands may wait there, so the search begins at its last known end."""
@@ -86,7 +88,8 @@ class RetryLine:
         return True
 
     def _first_of_backlog(self) -> int | None:
-        ready, length = self._pool.ready, self._length()
+        ready = self._pool.ready
+        length = self._length()
         lanes_in_line = {one.lane for one in islice(ready, length)}
         for place, one in enumerate(islice(ready, length, None), length):
             if one.lane is None or not (one.lane in lanes_in_line or one.lane in self._lanes.table):

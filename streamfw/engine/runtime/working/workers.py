@@ -80,8 +80,12 @@ class WorkerPool:
     """Workers that read from `ready` and append to `done`."""
 
     def __init__(self, plan: Plan, lanes: Lanes, events: PoolEvents, to_settle: Signal, done: list[Settlement]) -> None:
-        self.call, self.policy, self.lanes = plan.call, plan.policy, lanes
-        self.workers, self.timeout, self.clock = plan.workers, plan.timeout, plan.clock
+        self.call = plan.call
+        self.policy = plan.policy
+        self.lanes = lanes
+        self.workers = plan.workers
+        self.timeout = plan.timeout
+        self.clock = plan.clock
         self._where = plan.where
         self.member = None if plan.limiter is None else plan.limiter.member  # only a template's subscription has one
         self.originals = Originals(plan.has_middleware)
@@ -95,18 +99,26 @@ class WorkerPool:
         self.stuck = self._told_stubborn = False
         self.isolated = False
         self.replaced = self.timeouts = 0
-        self.postponed, self.expiry = Postponed(plan, lanes), Expiry(plan)
+        self.postponed = Postponed(plan, lanes)
+        self.expiry = Expiry(plan)
         self.unchecked_until = math.inf  # by the clock; before a later begin, a worker asks `may_begin`
         self._claims_valid_until = math.inf
         self.check_claims: Callable[[], None] = lambda: None
         self.in_doubt = False  # the source holds the pump, because another process may have its deliveries
         self.quiet: set[Signal] = set()  # waiters until nothing runs
-        self._end_not_acked, self._forget, self._worker_idle = events.not_acked, events.forget, events.idle_worker
-        self._on_failure, self.warn, self.goes_down = events.failed, events.warn, events.goes_down
-        self._to_settle, self._done = to_settle, done
+        self._end_not_acked = events.not_acked
+        self._forget = events.forget
+        self._worker_idle = events.idle_worker
+        self._on_failure = events.failed
+        self.warn = events.warn
+        self.goes_down = events.goes_down
+        self._to_settle = to_settle
+        self._done = done
         self._spare = False
         self._slice_owner: Slot | None = None  # the last worker that has begun a slice in this turn of the loop
-        self._slice, self._slice_end = max(SLICE / plan.workers, 1e-4), 0.0  # each of n workers may use one per turn
+        # Each of n workers may use one per turn.
+        self._slice = max(SLICE / plan.workers, 1e-4)
+        self._slice_end = 0.0
         self._alarm: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -259,7 +271,8 @@ class WorkerPool:
 
     def check_claims_after(self, time: float, check: Callable[[], None]) -> None:
         """See `PumpControl.claims_valid_for`."""
-        self._claims_valid_until, self.check_claims = time, check
+        self._claims_valid_until = time
+        self.check_claims = check
         self.unchecked_until = -math.inf if self.postponed else time
 
     def postpone(self, delivery: Delivery, seconds: float) -> None:
@@ -472,7 +485,8 @@ class WorkerPool:
     def unhold(self, drop: Callable[[Delivery], bool] | None = None) -> list[Delivery]:
         """Continue with the messages on the shelf. Return those that match `drop`."""
         # Messages that were parked meanwhile go before those of their lane on the shelf.
-        shelf, self.shelf = [*self.lanes.take_parked(), *(self.shelf or ())], None
+        shelf = [*self.lanes.take_parked(), *(self.shelf or ())]
+        self.shelf = None
         if drop is None:
             self.front(shelf)
             return []

@@ -73,8 +73,11 @@ def time_choices(filters: Filters) -> list[dict[str, object]]:
 
 async def list_values(connection: Connection, filters: Filters, queues: tuple[str, ...]) -> dict[str, object]:
     """Return one page, and its filters by name and state. Raises `ValueError` for a wrong name or cursor."""
-    given, records = filters.cleaned_data, JobStore.of(connection).jobs()
-    name, since, until = given["name"] or None, given["since"], given["until"]
+    given = filters.cleaned_data
+    records = JobStore.of(connection).jobs()
+    name = given["name"] or None
+    since = given["since"]
+    until = given["until"]
     page = await list_jobs(
         connection,
         name=name,
@@ -85,7 +88,8 @@ async def list_values(connection: Connection, filters: Filters, queues: tuple[st
         since=since.timestamp() if since else 0.0,
         until=until.timestamp() if until else math.inf,
     )
-    arguments, now = await input_starts(connection, [job.id for job in page.jobs], page.tasks), await records.now()
+    arguments = await input_starts(connection, [job.id for job in page.jobs], page.tasks)
+    now = await records.now()
     rows = [
         _row(job, page.tasks.get(job.id), now) | {"round": page.rounds[job.id], "arguments": arguments.get(job.id, "")}
         for job in page.jobs
@@ -124,7 +128,9 @@ def _row(job: Job, task: str | None, now: float) -> dict[str, object]:
 
 def task_values(found: Found) -> dict[str, object]:
     """Return the page of one task."""
-    call, arguments, result = None, found.input_text(), found.result_text()
+    call = None
+    arguments = found.input_text()
+    result = found.result_text()
     if found.input is not None and not found.input_is_cut:
         try:
             call = Call.of(found.input)

@@ -55,7 +55,8 @@ def queues() -> tuple[str, ...]:
 def ask(work: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
     """Return the result of `work` on the database of the tasks. The connection lasts only that long, so that a web
     process keeps no thread and may fork. Raises `BrokerError` and `ConfigError`."""
-    app, sandbox = client()[0].app, current_sandbox()
+    app = client()[0].app
+    sandbox = current_sandbox()
     if sandbox is not None and (copy := sandbox.copy_for(app, publishes_only=False)) is not None:
         return SyncApp(copy).call(work, copy.connection())
 
@@ -73,7 +74,8 @@ def ask(work: Callable[[Connection], Coroutine[Any, Any, T]]) -> T:
 async def change(connection: Connection, rounds: Mapping[str, str], *, retry: bool) -> Changed:
     """Retry or cancel tasks. `rounds`: for each id, the round that the page has shown. So a form that is sent twice
     does not run a task again that has failed anew."""
-    left, chosen = dict.fromkeys(rounds, "there is no such task"), list[JobRecord]()
+    left = dict.fromkeys(rounds, "there is no such task")
+    chosen = list[JobRecord]()
     for record, job in await read_jobs(connection, list(rounds)):
         if not is_task_queue(record.name):
             continue

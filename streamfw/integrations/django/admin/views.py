@@ -81,7 +81,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
     def _list(self, request: HttpRequest) -> HttpResponse:
         if request.method == "POST":
             return self._act(request)
-        filters, names = Filters(request.GET), queues()
+        filters = Filters(request.GET)
+        names = queues()
         values: dict[str, object] = {"title": "Tasks", "filters": filters, "times": time_choices(filters)}
         if filters.is_valid():
             try:
@@ -110,7 +111,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
     def _act(self, request: HttpRequest) -> HttpResponse:
         if not self.has_change_permission(request):
             raise PermissionDenied
-        action, marks = request.POST.get("action", "").lower(), request.POST.getlist("_selected_action")
+        action = request.POST.get("action", "").lower()
+        marks = request.POST.getlist("_selected_action")
         if len(marks) > ROWS:
             raise BadRequest(f"at most {ROWS} tasks can be selected")
         if action not in _VERBS or not marks:

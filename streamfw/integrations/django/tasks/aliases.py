@@ -37,8 +37,10 @@ class Alias:
     """One entry of ``settings.TASKS``. Only `mistakes` works if there are any."""
 
     def __init__(self, name: str, params: Mapping[str, Any]) -> None:
-        self.name, self._params = name, params
-        self._queues, self._options = params.get("QUEUES", [_DEFAULT]), params.get("OPTIONS", {})
+        self.name = name
+        self._params = params
+        self._queues = params.get("QUEUES", [_DEFAULT])
+        self._options = params.get("OPTIONS", {})
         self.prefix = f"tasks.{_escaped(name).replace('.', '%2E')}."
         self._names: dict[str, str] = {}  # by queue
 

@@ -84,7 +84,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
         events, _ = client()
         self.validate_task(task)
         result, body = self._prepared(task, args, kwargs, id)
-        own, name = self._alias.options_of(task), self._alias.name_of(task.queue_name)
+        own = self._alias.options_of(task)
+        name = self._alias.name_of(task.queue_name)
         options = PublishOptions(message_id=id, priority=-int(task.priority))
         if lock := own and own.get("lock"):
             options["key"] = lock_key(task, lock, result.args, result.kwargs)

@@ -85,7 +85,10 @@ def client() -> tuple[SyncApp, TaskJobs]:
     app.use(url)
     # The other settings are about the project's own handlers and brokers.
     settings.brokers = {"default": settings.brokers.get(name, {})}
-    settings.subscribers, settings.only, settings.store, settings.strict_names = {}, None, None, False
+    settings.subscribers = {}
+    settings.only = None
+    settings.store = None
+    settings.strict_names = False
     return SyncApp(app), jobs
 
 

@@ -73,7 +73,8 @@ def task_option_mistakes(options: Mapping[str, Any]) -> Iterator[tuple[str, str]
 
 def no_option(option: object, known: Iterable[str], value: object = None) -> str:
     """Return the text for an unknown option, with the one that is probably meant."""
-    name, known = str(option).lower(), list(known)
+    name = str(option).lower()
+    known = list(known)
     if (ours := _ELSEWHERE.get(name, "").partition(" ")[0]) in known:
         return f"there is no such option; here it is called {ours!r}{as_attempts(name, value)}"
     return f"there is no such option{near(name, known)}"

@@ -25,7 +25,8 @@ class Periodic:
     """The entry `key` of an alias. `name` identifies it in the project. Only `mistakes` works if there are any."""
 
     def __init__(self, alias: str, key: str, entry: Any) -> None:
-        self.key, self._entry = key, entry
+        self.key = key
+        self._entry = entry
         self.name = key if alias == "default" else re.sub(r"[^\w-]", "_", f"{alias}-{key}")
 
     @property
@@ -46,7 +47,8 @@ class Periodic:
     @property
     def schedule(self) -> Schedule:
         """When it is due."""
-        entry, missed = self._entry, self._entry.get("missed", "once")
+        entry = self._entry
+        missed = self._entry.get("missed", "once")
         if "cron" in entry:
             return Cron(entry["cron"], entry.get("tz", settings.TIME_ZONE or "UTC"), missed, identity=self.name)
         every = entry["every"]

@@ -44,7 +44,8 @@ def removed(path: str) -> Task:
 
 def result_of(details: Details, call: Call, task: Task, alias: str, status: str | None = None) -> TaskResult:
     """Return the result of a call of `task`. `status` replaces that of the record."""
-    job, history = details.job, details.history
+    job = details.job
+    history = details.history
     status = status or _STATUS.get(job.state, "FAILED")
     errors = [base.TaskError(exception_class_path=one.error_class, traceback=one.traceback) for one in details.errors]
     started = moment(history[0].started if history else job.started)

@@ -73,7 +73,9 @@ def handler_of(alias: Alias, sender: type, name: str, children: Children) -> Cal
 
 
 def _run(call: Call, alias: Alias, sender: type, children: Children) -> bytes:
-    result, details, began = None, current_details(), time.monotonic()
+    result = None
+    details = current_details()
+    began = time.monotonic()
     if details is None:
         raise MessageError("the id of this message is that of another job: create a task with its enqueue()")
     try:
@@ -105,7 +107,8 @@ def _run(call: Call, alias: Alias, sender: type, children: Children) -> bytes:
 
 def _choose(options: Mapping[str, Any]) -> None:
     """Give the runtime the options of this call."""
-    slot, chosen = SLOT.get(), CallOptions()
+    slot = SLOT.get()
+    chosen = CallOptions()
     if "timeout" in options:
         chosen["timeout"] = options["timeout"]
     if "backoff" in options:
@@ -117,7 +120,9 @@ def _choose(options: Mapping[str, Any]) -> None:
 
 def _call(result: TaskResult, details: Details, call: Call, children: Children | None) -> object:
     """Return the value of the task. A timeout or a cancellation replaces whatever the task has done."""
-    task, slot, progress = result.task, SLOT.get(), PROGRESS.get()
+    task = result.task
+    slot = SLOT.get()
+    progress = PROGRESS.get()
     running = TASK_CALLS[slot] = TaskCall(task.module_path, in_child=children is not None)
     try:
         if children is not None:

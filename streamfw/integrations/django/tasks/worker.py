@@ -51,7 +51,8 @@ def app(*handlers: Callable[..., Any] | Router, **options: Any) -> App:
     If you pass a `Jobs` among the components, its records are kept with those of the tasks. The longest `keep` then
     applies to all of them, and that `Jobs` cannot have ``group=``.
     """
-    aliases, brokers = sound_aliases(), dict(options.pop("brokers", None) or {})
+    aliases = sound_aliases()
+    brokers = dict(options.pop("brokers", None) or {})
     given = brokers | ({"default": options["broker"]} if options.get("broker") else {})
     configured, _ = read(options.get("config"))
     home, url = broker_of_tasks(configured, given)
@@ -61,7 +62,8 @@ def app(*handlers: Callable[..., Any] | Router, **options: Any) -> App:
     children = Children()
     components.insert(0, WorkerStart(aliases, children))
     made = _TasksApp(_queues(aliases, home, children), *handlers, brokers=brokers, components=components, **options)
-    made.home, made.aliases = home, aliases
+    made.home = home
+    made.aliases = aliases
     return made
 
 
@@ -91,7 +93,8 @@ def _enqueuer_of(alias: Alias, periodic: Periodic) -> Callable[[Message], str]:
 
     def enqueue(firing: Message) -> str:
         task = named_task(periodic.path).using(backend=alias.name)
-        backend, id = task.get_backend(), str(uuid.uuid5(uuid.NAMESPACE_URL, firing.message_id))
+        backend = task.get_backend()
+        id = str(uuid.uuid5(uuid.NAMESPACE_URL, firing.message_id))
         try:
             result = backend.get_result(id)
         except exceptions.TaskResultDoesNotExist:

@@ -30,7 +30,8 @@ class Command(extended_command("migrate")):  # type: ignore[misc]  # Django has 
 
     def handle(self, *args: str, **options: Any) -> object:
         """See `BaseCommand.handle`."""
-        alias, label = options.get("database") or DEFAULT_DB_ALIAS, options.get("app_label")
+        alias = options.get("database") or DEFAULT_DB_ALIAS
+        label = options.get("app_label")
         only_looks = options.get("plan") or options.get("check_unapplied")
         if label == LABEL and (options.get("migration_name") not in (None, NAME) or options.get("prune")):
             raise CommandError("The tables of streamfw only migrate forwards. Run: manage.py migrate streamfw")
@@ -52,7 +53,8 @@ class Command(extended_command("migrate")):  # type: ignore[misc]  # Django has 
 
     def _plan(self, is_behind: bool, args: tuple[str, ...], options: dict[str, Any]) -> None:
         """Write Django's plan, with our tables below its heading."""
-        stdout, text = self.stdout, io.StringIO()
+        stdout = self.stdout
+        text = io.StringIO()
         self.stdout = OutputWrapper(text)
         try:
             if options.get("app_label") == LABEL:

@@ -54,7 +54,8 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
     def handle(self, *args: str, **options: Any) -> None:
         """Called by `django.core.management.call_command`. Raises `CommandError` instead of ending the process."""
         for stream in (self.stdout, self.stderr):
-            stream.ending, stream.style_func = "", None
+            stream.ending = ""
+            stream.style_func = None
         try:
             with redirect_stdout(self.stdout), redirect_stderr(self.stderr):
                 main(args)
