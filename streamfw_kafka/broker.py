@@ -16,8 +16,6 @@ from .exemptions import differences, exemptions
 from .settings import Compression, Isolation, Partitioner, Sasl, Settings, parsed
 from .topic import topic_of
 
-__all__ = ["KafkaBroker"]
-
 
 class KafkaBroker(Broker):
     """Apache Kafka 2.4 or later, by way of aiokafka.

@@ -43,8 +43,6 @@ from .settings import Settings
 from .shared.topics import SharedTopics, shared_mistakes
 from .topic import topic_of
 
-__all__ = ["KafkaConnection", "subscription_mistakes"]
-
 CLOSE = 5.0  # seconds to finish publishing
 
 

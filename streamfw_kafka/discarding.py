@@ -24,8 +24,6 @@ from streamfw_kafka.protocol.finished import MOST, finished_in, finished_word
 from streamfw_kafka.protocol.log_reader import Spans, reading
 from streamfw_kafka.topic import topic_of
 
-__all__ = ["GroupRemoval"]
-
 _TEXT: Final = 4096  # characters that the server stores beside an offset, by default
 
 

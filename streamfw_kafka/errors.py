@@ -12,8 +12,6 @@ from aiokafka import errors as kafka
 
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
-__all__ = ["DRIVER_ERRORS", "LoginFailed", "concerns_message", "refusal_in", "response_error", "translated"]
-
 # What aiokafka's calls raise when the server, the network or the request is at fault. NotImplementedError: no version
 # of a request is known to both sides. ValueError: an answer makes no sense, which for SCRAM also means a wrong
 # password.

@@ -10,8 +10,6 @@ from streamfw.features.shared.options import Shared
 
 from .topic import Topic, topic_of
 
-__all__ = ["differences", "exemptions"]
-
 _FIRST_CRASH: Final = Exemption(
     ("crash counts",), "the first crash is not counted, because that would cost a write per message"
 )

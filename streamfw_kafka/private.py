@@ -7,8 +7,6 @@ from aiokafka.protocol import api
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["CONNECTING", "CONSUMING", "TRANSACTIONS"]
-
 _WORKS = "0.14.0"
 
 if hasattr(api, "RequestStruct"):

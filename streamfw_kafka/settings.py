@@ -18,8 +18,6 @@ from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 
-__all__ = ["Compression", "Isolation", "Partitioner", "Sasl", "Settings", "client_arguments", "is_legal_name", "parsed"]
-
 Sasl: TypeAlias = Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"]
 Partitioner: TypeAlias = Literal["murmur2", "crc32"]
 Isolation: TypeAlias = Literal["read_committed", "read_uncommitted"]

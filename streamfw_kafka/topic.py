@@ -17,8 +17,6 @@ from streamfw.message import ON_DEAD_LETTER
 
 from .settings import is_legal_name
 
-__all__ = ["Topic", "name_mistake", "topic_of", "whole"]
-
 
 class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=ReleasedTopic):
     """A Kafka topic: ``@subscriber(Topic("orders", start="latest"))``.

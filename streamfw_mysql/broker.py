@@ -30,8 +30,6 @@ from .rowlock import claims_of, locks_rows
 from .schema import migrated, missing_steps
 from .settings import DRIVERS, Form, Settings, SslMode, parsed
 
-__all__ = ["MySqlBroker", "migrate"]
-
 
 class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     """Queues in MySQL 8.0.21 or MariaDB 10.6 or later, by way of asyncmy.

@@ -30,8 +30,6 @@ from .session import NOW, MySqlSession, checks_snapshots
 from .settings import Settings
 from .transaction import IDENTITY, around_ours
 
-__all__ = ["CallerTransaction"]
-
 T = TypeVar("T")
 # Whether the session's variables would disturb the statements for the standard tables.
 _UNUSUAL: Final = """find_in_set('ORACLE', @@sql_mode) or find_in_set('EMPTY_STRING_IS_NULL', @@sql_mode)

@@ -23,8 +23,6 @@ from .columns import FACTS, TypedColumn
 from .database import MySqlDatabase
 from .dialect import MariaDbDialect, dialect_of
 
-__all__ = ["publishers_layout", "subscribers_layout"]
-
 # Values of these types cannot be sent back exactly, or have no index as a whole.
 _NO_IDS: Final = re.compile(r"float|double|bit|set|json|.*(text|blob)")
 _OF_TABLE: Final = "where table_schema = ? and table_name = ?"

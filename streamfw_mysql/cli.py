@@ -14,8 +14,6 @@ from streamfw.cli.typer_help import Program
 from . import broker as mysql
 from .connection import MySqlConnection
 
-__all__ = ["commands"]
-
 commands = Program(help="Look after the tables of the MySQL broker.", no_args_is_help=True)
 _MYSQL = BrokerKind(mysql.MySqlBroker, MySqlConnection, "mysql://..")
 

@@ -14,8 +14,6 @@ from streamfw.codec.row_types import Wanted
 
 from .dialect import MySqlDialect, literal
 
-__all__ = ["FACTS", "TypedColumn"]
-
 FACTS: Final = (
     "column_name, data_type, column_type, is_nullable, datetime_precision, character_maximum_length, "
     "character_set_name, column_default, extra"

@@ -26,8 +26,6 @@ from .rowlock import LockSource, locks_rows
 from .schema import migrated, missing_steps
 from .settings import Settings
 
-__all__ = ["MySqlConnection"]
-
 
 class MySqlConnection(SqlStore, SqlWindows, SqlBroadcasts):
     """Created by `MySqlBroker`. `decoders`: of rows that are their own messages, by name and group."""

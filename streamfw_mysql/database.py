@@ -34,8 +34,6 @@ from .session import MySqlSession
 from .settings import Settings
 from .transaction import UTC, HandlerTransaction
 
-__all__ = ["SESSIONS", "MySqlDatabase"]
-
 T = TypeVar("T")
 SESSIONS: Final = 4
 """Shared sessions for claims, settlements and publishing. One more renews."""

@@ -16,8 +16,6 @@ from streamfw.brokerkit.sql.database import Dialect
 
 from .errors import number, refuses_row
 
-__all__ = ["MariaDbDialect", "MySqlDialect", "dialect_of", "filled", "literal"]
-
 _LONGEST_NAME: Final = 380  # the width of the columns for names
 _BESIDES: Final = 8192  # bytes for the statement, and for the headers that a dead letter adds
 _PLAIN: Final = re.compile(r"[\w.:/@+ -]+", re.ASCII).fullmatch

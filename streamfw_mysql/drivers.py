@@ -17,8 +17,6 @@ from .errors import READ_ONLY, Lost, is_lost, number, translated
 from .link import Result
 from .private import descriptor_of, has_broken_stream, transport_of
 
-__all__ = ["DRIVERS", "LentLink", "send_on"]
-
 
 async def send_on(driver: Any, statements: Sequence[str]) -> Result:
     """See `Send`. The driver's own cursor may return dictionaries."""

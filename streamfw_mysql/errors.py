@@ -17,20 +17,6 @@ from streamfw.brokerkit.store.conflicts import MYSQL_CONFLICTS, mysql_number
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, TooLarge, UnknownRefusal
 from streamfw.util.printable import one_line
 
-__all__ = [
-    "DEADLOCK",
-    "DRIVER_ERRORS",
-    "KILLED",
-    "READ_ONLY",
-    "Lost",
-    "failure",
-    "is_lost",
-    "number",
-    "refuses_row",
-    "takes_no_writes",
-    "translated",
-]
-
 DRIVER_ERRORS: Final = (MySQLError, OSError)
 DEADLOCK: Final = 1213
 KILLED: Final = 1927

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 else:
     _Connection = asyncmy.Connection  # the compiled code of ``DictCursor(db)`` accepts nothing else
 
-__all__ = ["Handle"]
 
 _OWN: Final = frozenset(["_check", "_cursors", "_driver", "_execute_text_cursor", "close_cursors", "cursor"])
 

@@ -17,8 +17,6 @@ from .pool import Pool
 from .reaper import Reaper
 from .settings import Settings
 
-__all__ = ["HandlerSessions"]
-
 _IDLE: Final = 8 * 3600  # seconds that a handler's session may be idle
 # Without this setting, MySQL refuses temporary tables in XA transactions.
 _TEMPORARY_TABLES: Final = "/*!80029 , xa_detach_on_prepare = off */"

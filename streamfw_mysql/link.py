@@ -17,8 +17,6 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, Unkno
 
 from .errors import READ_ONLY, Lost, is_lost, number, translated
 
-__all__ = ["Decoding", "Link", "Result", "Undecodable", "new_token"]
-
 _ONE_PACKET: Final = 2**24 - 1
 _SHORT: Final = 64 * 1024  # bytes of a script; while a longer one is on its way, its session may look idle
 _LENIENT: Final = codecs.CodecInfo(

@@ -26,8 +26,6 @@ from .private import ASYNCMY
 from .session import USUAL, checks_snapshots
 from .settings import Settings
 
-__all__ = ["Login"]
-
 _DRIVER: Final = connection_type(__VERSION__)
 _OLDEST: Final = {"MySQL": (8, 0, 21), "MariaDB": (10, 6, 0)}  # skip locked
 # The server's init_connect runs after the handshake, and may have replaced its character set. Read committed takes no

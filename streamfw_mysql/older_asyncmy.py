@@ -23,7 +23,6 @@ else:
     _Connection = asyncmy.Connection
     _Packet = MysqlPacket
 
-__all__ = ["connection_type", "has_ended"]
 
 _ONE_PACKET: Final = 2**24 - 1
 _IN_CLEAR_TEXT: Final = (b"mysql_clear_password", b"dialog")

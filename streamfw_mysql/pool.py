@@ -13,8 +13,6 @@ from streamfw.errors import BrokerClosed
 from .link import Link
 from .login import Login
 
-__all__ = ["Pool"]
-
 _STALE: Final = 120.0  # seconds; routers forget idle connections without telling either side
 
 

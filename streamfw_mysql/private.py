@@ -17,8 +17,6 @@ from streamfw.brokerkit.private import PrivateParts
 
 from .older_asyncmy import connection_type, has_ended
 
-__all__ = ["ASYNCMY", "PYMYSQL", "descriptor_of", "has_broken_stream", "transport_of"]
-
 _IS_RECENT: Final = connection_type(__VERSION__) is asyncmy.Connection
 _OF_ALL: Final = "_encoding _read_query_result _result next_result write_packet"
 _OF_RECENT: Final = {

@@ -10,8 +10,6 @@ from streamfw.brokerkit.leases.rows import lease_mistakes
 
 from .settings import Form
 
-__all__ = ["Queue"]
-
 
 class Queue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """A queue in the standard table: ``@subscriber(Queue("emails", form="rowlock"))``.

@@ -14,8 +14,6 @@ from streamfw.message import Outgoing
 
 from .session import MySqlSession
 
-__all__ = ["PacketQueues"]
-
 
 class PacketQueues(Queues):
     """See `Queues`. The server would end the session for a statement that is too long."""

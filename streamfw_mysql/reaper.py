@@ -28,8 +28,6 @@ from .link import Link
 from .login import Login
 from .pool import Pool
 
-__all__ = ["Reaper"]
-
 log = logging.getLogger("streamfw.mysql")
 
 _NO_SESSION: Final = 1094

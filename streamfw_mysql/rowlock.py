@@ -24,8 +24,6 @@ from .database import MySqlDatabase
 from .settings import Form, Settings
 from .transaction import HandlerTransaction, LongTransaction, nothing
 
-__all__ = ["LockSource", "claims_of", "locks_rows"]
-
 
 def locks_rows(subscription: Subscription, default: Form) -> bool:
     """Return whether a subscription has the row lock form. A shared commit or an ORM cannot take over a row lock."""

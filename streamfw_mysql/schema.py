@@ -14,8 +14,6 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable
 from .database import MySqlDatabase
 from .errors import number
 
-__all__ = ["MIGRATIONS", "migrated", "missing_steps"]
-
 MIGRATIONS: Final = Migrations(files("streamfw_mysql") / "migrations")
 _DONE_BEFORE: Final = (1060, 1061, 1062)  # the column, the index or the row exists
 _PATIENCE: Final = 120  # seconds

@@ -13,8 +13,6 @@ from streamfw.brokerkit.sql.database import SECOND, Record
 from .dialect import filled
 from .link import Link, Result
 
-__all__ = ["NOW", "USUAL", "MySqlSession", "Send", "checks_snapshots"]
-
 Send: TypeAlias = Callable[[Sequence[str]], Awaitable[Result]]
 """Executes statements, and returns the result of the last."""
 NOW: Final = "timestampdiff(microsecond, '1970-01-01', utc_timestamp(6))"

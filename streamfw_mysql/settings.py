@@ -17,8 +17,6 @@ from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context
 from streamfw.util.addresses import address
 
-__all__ = ["DRIVERS", "Form", "Settings", "SslMode", "parsed"]
-
 Form: TypeAlias = Literal["lease", "rowlock"]
 SslMode: TypeAlias = Literal["disabled", "preferred", "required", "verify_ca", "verify_identity"]
 

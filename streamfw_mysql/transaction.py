@@ -32,8 +32,6 @@ from .link import Link, new_token
 from .pool import Pool
 from .session import USUAL, MySqlSession, checks_snapshots
 
-__all__ = ["IDENTITY", "UTC", "HandlerTransaction", "LongTransaction", "around_ours", "nothing"]
-
 T = TypeVar("T")
 UTC: Final = "time_zone = '+00:00'"
 _TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC}"

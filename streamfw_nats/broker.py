@@ -16,8 +16,6 @@ from .exemptions import differences, exemptions
 from .names import covers, mistakes_of
 from .settings import MAX_BODY, Settings, in_one_form, parsed
 
-__all__ = ["NatsBroker"]
-
 
 class NatsBroker(Broker):
     """NATS 2.9 or later, with JetStream. A plain name is a subject, and a `NatsConsumer` is a consumer that exists.

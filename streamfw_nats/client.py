@@ -23,8 +23,6 @@ from .creds import nkey_login, signed_login
 from .settings import Settings
 from .wire import Wire
 
-__all__ = ["Client", "log"]
-
 log: Final = logging.getLogger("streamfw.nats")
 _STAGGER: Final = 0.75  # seconds until the next attempt to connect begins beside one that hangs
 _Host: TypeAlias = tuple[str, int]

@@ -35,8 +35,6 @@ from .publisher import Publisher
 from .settings import Settings
 from .topology import Topology
 
-__all__ = ["NatsConnection"]
-
 _OLD_CLUSTER: Final = (
     "the server runs NATS 2.9, and in a cluster of that version a group can stall or repeat an attempt after a node "
     "is killed: use 2.15 for replicas"

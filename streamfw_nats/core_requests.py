@@ -21,8 +21,6 @@ from .errors import NoResponders
 from .names import stream_of
 from .wire import Answer, Listener, Request, Wire, status_of
 
-__all__ = ["CoreRequests"]
-
 
 class CoreRequests:
     """`sources` are the open sources of the connection, among which is the app's inbox."""

@@ -12,8 +12,6 @@ from pathlib import Path
 
 from streamfw.brokerkit import BrokerRefused
 
-__all__ = ["nkey_login", "signed_login"]
-
 
 def _read(option: str, path: str) -> bytes:
     try:

@@ -16,8 +16,6 @@ import msgspec
 from streamfw.brokerkit import NO_HEADERS, Headers, Outgoing
 from streamfw.message import CORRELATION_ID, REPLY_TO
 
-__all__ = ["PACKED", "Envelope", "opened", "sealed"]
-
 ID: Final = "message_id"
 KEY: Final = "streamfw-key"
 PACKED: Final = "streamfw-headers"  # Base64 of MessagePack: a list of place, name and value

@@ -12,19 +12,6 @@ import msgspec
 
 from streamfw.brokerkit import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal, certificate_alert
 
-__all__ = [
-    "ENABLE_JETSTREAM",
-    "ApiError",
-    "Conflict",
-    "Forbidden",
-    "Full",
-    "NeedsMaxBytes",
-    "NoResponders",
-    "NotFound",
-    "Unanswered",
-    "login_failure",
-]
-
 ENABLE_JETSTREAM: Final = "start the server with --jetstream, and enable JetStream for the user's account"
 
 

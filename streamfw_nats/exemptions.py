@@ -9,8 +9,6 @@ from streamfw.broker import Exemption, Subscription
 
 from .names import NatsConsumer
 
-__all__ = ["differences", "exemptions"]
-
 _ONE_SEQUENCE: Final = Exemption(
     ("any backlog",),
     "the server delivers in one sequence, so other keys stop once held= messages wait; then health fails and names the "

@@ -32,8 +32,6 @@ from .jetstream import SECOND, Confirm, ConsumerInfo, JetStream
 from .names import escaped
 from .wire import Request, Wire, command
 
-__all__ = ["ACKNOWLEDGE", "HEARTBEAT", "Entry", "Group", "Marks", "Member", "Note", "Write", "nak"]
-
 ACKNOWLEDGE: Final = b"+ACK"
 HEARTBEAT: Final = b"+WPI"
 _QUIET: Final = 60.0  # seconds between two warnings about a full server

@@ -19,8 +19,6 @@ from .errors import ApiError, NotFound
 from .names import covers
 from .wire import Request
 
-__all__ = ["SECOND", "Confirm", "ConsumerInfo", "JetStream", "Stored", "StreamInfo"]
-
 SECOND: Final = 1_000_000_000
 _TOGETHER: Final = 256  # requests, because the server's queue of them has a limit
 

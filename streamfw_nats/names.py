@@ -12,22 +12,6 @@ from streamfw.brokerkit import Headers, is_unasked_copy
 from streamfw.message import ORIGIN
 from streamfw.util.conversions import set_values
 
-__all__ = [
-    "INBOXES",
-    "PLACEHOLDER",
-    "NatsConsumer",
-    "covers",
-    "durable_of",
-    "escaped",
-    "is_filter",
-    "is_unasked_letter",
-    "mistakes_of",
-    "name_and_group",
-    "name_mistake",
-    "placeholder_of",
-    "stream_of",
-]
-
 INBOXES: Final = (REPLY_PREFIX, "_INBOX.", "streamfw.broadcast.")
 """The prefixes of subjects for replies and broadcasts, which no stream stores."""
 PLACEHOLDER: Final = "streamfw-placeholder"

@@ -10,8 +10,6 @@ from nats.errors import SecureConnWantedError
 
 from streamfw.brokerkit import PrivateParts
 
-__all__ = ["RAW_MESSAGES", "RawClient"]
-
 RAW_MESSAGES: Final = PrivateParts(
     "nats-py",
     "2.17.0",

@@ -29,8 +29,6 @@ from .settings import MAX_HEADERS
 from .topology import Topology
 from .wire import Answer, Request, Wire
 
-__all__ = ["Publisher"]
-
 # Without a confirm, because the queue before a stream has a limit.
 _MOST = 1000
 _MOST_BYTES = 8 * 1024 * 1024

@@ -11,8 +11,6 @@ from streamfw.brokerkit import BrokerOptions, Secret, UrlReader, range_mistakes,
 
 from .names import is_filter, name_mistake
 
-__all__ = ["MAX_BODY", "MAX_HEADERS", "Settings", "in_one_form", "parsed"]
-
 MAX_HEADERS: Final = 65_535  # bytes that a stream stores
 MAX_BODY: Final = 960 * 1024  # the default ``max_payload``, without room for the headers of a dead letter
 

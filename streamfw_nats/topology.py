@@ -25,8 +25,6 @@ from .group import Group
 from .jetstream import SECOND, ConsumerInfo, JetStream, StreamInfo
 from .names import PLACEHOLDER, NatsConsumer, covers, durable_of, name_and_group, placeholder_of, stream_of
 
-__all__ = ["Topology"]
-
 _TRIES: Final = 7  # to see what was just created, which the nodes of a cluster learn one after another
 _MANY_STREAMS: Final = 20  # that one process creates by publishing, until it warns
 # Sizes for an account that requires ``max_bytes``. The server reserves them, so each takes only a share of the account.

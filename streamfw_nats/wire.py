@@ -21,8 +21,6 @@ from streamfw.brokerkit import BrokerError, BrokerUnavailable
 from .errors import Forbidden, NoResponders, Unanswered, login_failure
 from .private import RawClient
 
-__all__ = ["Answer", "Listener", "Request", "Wire", "command", "status_of"]
-
 Answer: TypeAlias = bytes | BrokerError
 _CLOSING: Final = 1.0  # seconds; before 2.17, nats-py waits for ever after a failed handshake of TLS
 _DENIED: Final = re.compile(r'permissions violation for (\w+) to "(.*?)"')

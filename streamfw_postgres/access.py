@@ -18,8 +18,6 @@ from .sessions.dedicated import DedicatedConnection
 from .sessions.shared import SessionPool, SharedConnection
 from .settings import Settings
 
-__all__ = ["PATIENT", "Access"]
-
 PATIENT: Final = 120.0
 """The timeout, in seconds, of statements that read whole queues."""
 

@@ -12,8 +12,6 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 from streamfw.util.addresses import address
 from streamfw_postgres.sessions.database import EMBEDDED
 
-__all__ = ["address_of_dsn", "database_address", "servers_of_dsn"]
-
 _LOCAL: Final = frozenset({"", "/run/postgresql", "/var/run/postgresql"})
 
 

@@ -9,8 +9,6 @@ from streamfw.contracts.broadcasts import BROADCAST_PREFIX
 from .access import Access
 from .schema.identifiers import placed
 
-__all__ = ["remove_listeners"]
-
 _REMOVE: Final = """
 delete from {schema}.consumer
 where starts_with(queue, $1) and (grp = $2 or seen_at < now() - $3::float8 * interval '1 s') returning id"""

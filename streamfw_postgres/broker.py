@@ -48,7 +48,6 @@ from .wal.emitted import EmittedMessages
 if TYPE_CHECKING:
     from .wal.rows import RowDecoder
 
-__all__ = ["PARTS", "PostgresBroker", "migrate"]
 
 PARTS = (QUEUES, *[Part.read(name) for name in part_names() if name not in (QUEUES.name, OFFSETS.name)])
 """The tables that `migrate` creates. `PostgresOffsets` creates its own."""

@@ -12,20 +12,6 @@ import asyncpg
 
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
-__all__ = [
-    "DRIVER_ERRORS",
-    "MIGRATE",
-    "breaks_connection",
-    "cannot_run",
-    "is_data_error",
-    "is_locked",
-    "refuses_login",
-    "refuses_tls",
-    "refuses_writes",
-    "said",
-    "translated",
-]
-
 # What asyncpg's calls raise when the server, the network or the statement is at fault. InterfaceError means a closed
 # connection, and InternalClientError an invalid message from the server.
 DRIVER_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError, TimeoutError)

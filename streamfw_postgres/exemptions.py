@@ -12,8 +12,6 @@ from streamfw.features.shared.options import Shared
 from .log.options import Log
 from .wal.change import LogSource
 
-__all__ = ["differences", "exemptions"]
-
 _ONE_POSITION: Final = Exemption(
     ("no repeats", "pause lasts", "count lasts"),
     "the group stores one position, so after a stop a waiting retry comes at once, as attempt 1, and later messages "

@@ -12,8 +12,6 @@ from typing import TypeVar
 
 from streamfw.contracts.optional import Contract
 
-__all__ = ["forwarding"]
-
 C = TypeVar("C", bound=type)
 
 

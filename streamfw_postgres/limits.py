@@ -19,8 +19,6 @@ from .queue import CONNECTIONS, Queue, form_of
 from .settings import Settings
 from .wal.change import LogSource
 
-__all__ = ["connections_needed", "pool_mistakes", "room_warnings", "slot_mistakes", "subscription_mistakes"]
-
 LONGEST_NAME: Final = 2680  # an entry of a btree index has at most 2,704 bytes (a third of a page) with its header
 # Shared sessions for short statements, and for slow work.
 QUICK = 3

@@ -19,8 +19,6 @@ from streamfw.errors import BrokerError
 from .errors import cannot_run
 from .sessions.dedicated import DedicatedConnection
 
-__all__ = ["fetch_facts"]
-
 log = logging.getLogger("streamfw.postgres")
 _AGAIN: Final = 300.0  # seconds until a refused name is tried again. Each try is an error in the server's log
 _warned: set[tuple[str, str]] = set()  # a database and a name; an app has several connections

@@ -11,8 +11,6 @@ from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["ASYNCPG", "CHANNEL_BINDING", "PSYCOPG", "force_autocommit", "pending_answer"]
-
 _WORKS: Final = "0.32.0"
 
 ASYNCPG: Final = PrivateParts(

@@ -24,8 +24,6 @@ from streamfw_postgres.sessions.settings import Isolation
 from .queue import Form
 from .urls import split_url, with_tls_of
 
-__all__ = ["Settings", "parsed"]
-
 
 class Settings(BrokerOptions, frozen=True, kw_only=True):
     """The checked options; see `PostgresBroker`. `dsn` is the URL without them. Raises `ValueError`, which names the

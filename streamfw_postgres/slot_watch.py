@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from .admin.slots import ListedSlot
     from .wal.gaps import Gap
 
-__all__ = ["SlotWatch"]
 
 log = logging.getLogger("streamfw.postgres")
 _PAUSE: Final = 10.0  # seconds between two looks

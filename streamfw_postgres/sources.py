@@ -32,7 +32,6 @@ from .waking import Waking
 if TYPE_CHECKING:
     from streamfw.brokerkit.own_tables.source import RowSource
 
-__all__ = ["QueueSources"]
 
 _COPYING: Final = 3600.0  # seconds allowed for copying the messages that were kept for the first groups of a name
 

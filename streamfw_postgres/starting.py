@@ -20,8 +20,6 @@ from .sessions.dedicated import DedicatedConnection
 from .sessions.shared import SessionPool
 from .unique.tables import UNIQUE
 
-__all__ = ["check_direct_url", "connect_or_release", "open_schema", "schema_health"]
-
 
 async def open_schema(access: Access, has_routes: bool) -> tuple[object, ...]:
     """Check the version of the queues' tables, after migrating them if the settings allow that. Return the identity of

@@ -15,8 +15,6 @@ from streamfw.brokerkit.spelling import clean_url
 from streamfw_postgres.sessions.database import EMBEDDED
 from streamfw_postgres.sessions.login import BINDINGS, KEEPALIVES
 
-__all__ = ["DRIVERS", "split_url", "with_tls_of"]
-
 DRIVERS: Final = ("asyncpg", "psycopg", "psycopg2", "psycopg_async", "psycopg2cffi", "pg8000")
 """SQLAlchemy's suffixes of the scheme."""
 

@@ -13,8 +13,6 @@ from .consume.polling import Poller
 from .publish.notifications import CHECK_EVERY, CHECK_WITHIN, Listener, Notifier, Wakes, channel_of, shared_wakes
 from .sessions.election import IDLE
 
-__all__ = ["Waking"]
-
 log = logging.getLogger("streamfw.postgres")
 
 

@@ -29,7 +29,6 @@ from .settings import Auth, Declare, Settings, TransportOption, connection_optio
 if TYPE_CHECKING:
     from aio_pika.abc import AbstractConnection
 
-__all__ = ["RabbitBroker"]
 
 _RUNG = 1.0  # seconds; the lowest rung of the retry queues
 

@@ -36,8 +36,6 @@ from streamfw_rabbit.topology.upkeep import Upkeep
 from .private import AIORMQ
 from .settings import Declare, Settings, connection_options
 
-__all__ = ["RabbitConnection", "subscription_mistakes"]
-
 _CLOSE: Final = 5.0  # seconds to finish publishing
 _PACE: Final = 0.01  # seconds between two checks whether the first attempt has failed
 _CHECK: Final = 5.0  # seconds for an answer of the server

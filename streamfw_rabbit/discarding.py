@@ -28,8 +28,6 @@ from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import ladders_of, plan_of, queue_ladder
 
-__all__ = ["QueueRemoval"]
-
 _PAGE: Final = 32  # messages that a search takes at a time
 
 

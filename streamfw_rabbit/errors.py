@@ -27,21 +27,6 @@ from pamqp.exceptions import PAMQPException
 
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
-__all__ = [
-    "DRIVER_ERRORS",
-    "LIBRARY_ERRORS",
-    "AccessRefused",
-    "ChannelGone",
-    "Closed",
-    "NotFound",
-    "PreconditionFailed",
-    "TopologyMismatch",
-    "closing_error",
-    "is_fatal",
-    "reason",
-    "translated",
-]
-
 
 class Closed(msgspec.Struct, frozen=True):
     """Why a channel or a connection ended.

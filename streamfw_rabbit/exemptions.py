@@ -9,8 +9,6 @@ from streamfw.broker import Capabilities, Exemption, Subscription
 from streamfw_rabbit.stream.stream import Stream
 from streamfw_rabbit.topology.queue import RabbitQueue
 
-__all__ = ["differences", "exemptions"]
-
 _ONE_POSITION: Final = Exemption(
     ("no repeats",),
     "the group stores one position, so a stop repeats the finished messages that follow an unfinished one",

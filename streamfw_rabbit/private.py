@@ -2,8 +2,6 @@
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["AIORMQ", "RSTREAM"]
-
 AIORMQ = PrivateParts(
     "aiormq",
     "7.2.4",

@@ -16,8 +16,6 @@ from streamfw.brokerkit.secrets import Secret, current_tls
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 from streamfw_rabbit.amqp.connecting import ConnectionOptions
 
-__all__ = ["LEAST_LIMIT", "Auth", "Declare", "Settings", "TransportOption", "connection_options", "parsed"]
-
 Declare: TypeAlias = Literal["declare", "passive", "off"]
 
 LEAST_LIMIT: Final = 20

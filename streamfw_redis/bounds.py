@@ -10,8 +10,6 @@ from typing import Final, TypeVar
 
 from .wire import Argument
 
-__all__ = ["MOST_ARGUMENTS", "UNFOLD_LUA", "folded", "parts"]
-
 T = TypeVar("T")
 MOST_ARGUMENTS: Final = 3960  # leaves room for the words of a command, and for the keys that every script has
 _PIECE: Final = 512 * 1024  # bytes; below the lowest proto-max-bulk-len

@@ -16,8 +16,6 @@ from .consume.channel import Channel
 from .exemptions import differences, exemptions
 from .settings import Settings, parsed, url_warnings
 
-__all__ = ["RedisBroker"]
-
 
 class RedisBroker(Broker):
     """Redis 7.0 or later, also with Sentinel or as a cluster. A plain name is a stream, and a `Channel` is Pub/Sub.

@@ -34,8 +34,6 @@ from .settings import Settings
 from .slots import Slot, slot_of
 from .wire import Argument, Socket, pack
 
-__all__ = ["Cluster"]
-
 _log = logging.getLogger("streamfw.redis")
 _EVERY = 1.0  # seconds between two questions
 _GRACE: Final = 1.0  # seconds for the last answers of a node that has left the map by giving away its last slot

@@ -37,8 +37,6 @@ from .layout import UNTRIMMED, name_mistake, raw, script_keys
 from .publish.publisher import Publisher
 from .settings import Settings
 
-__all__ = ["RedisConnection", "subscription_mistakes"]
-
 _WRITABLE = Script("return 1", flags="")
 
 

@@ -11,20 +11,6 @@ import hiredis
 from streamfw.brokerkit.secrets import certificate_alert
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
-__all__ = [
-    "IN_CLUSTER",
-    "OTHER_HOST",
-    "TOO_OLD",
-    "Cut",
-    "Forbidden",
-    "Full",
-    "NotWriting",
-    "Oversized",
-    "Redirected",
-    "answered",
-    "login_failure",
-]
-
 TOO_OLD: Final = (
     "Redis 7.0 or later is needed. Upgrade the server, or replace Azure Cache for Redis by Azure Managed Redis with "
     "the clustering policy NoCluster"

@@ -7,8 +7,6 @@ from typing import Final
 
 from streamfw.broker import Exemption, Subscription
 
-__all__ = ["differences", "exemptions"]
-
 _ONE_SEQUENCE: Final = Exemption(
     ("any backlog",),
     "the server delivers in one sequence, so other keys stop once held= messages wait; then health fails and names the "

@@ -18,8 +18,6 @@ from .login import Place, log_in
 from .settings import Settings
 from .wire import Socket
 
-__all__ = ["Guides"]
-
 _log = logging.getLogger("streamfw.redis")
 
 

@@ -21,8 +21,6 @@ from .errors import OTHER_HOST, login_failure
 from .settings import Settings
 from .wire import Socket, pack
 
-__all__ = ["Place", "log_in", "shown"]
-
 Place: TypeAlias = tuple[str, int]
 """A host and its port, or the path of a Unix socket and 0."""
 

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import unquote
 
-__all__ = ["ignored_warning", "sort_options"]
-
 # They concern redis-py's pool, parser and retries. Its further options of TLS are refused as unknown, because a
 # connection without them might be less safe than the URL asks for.
 _IGNORED: Final = (

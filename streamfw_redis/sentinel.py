@@ -18,8 +18,6 @@ from .login import Place, log_in, shown
 from .settings import Settings
 from .wire import Socket, pack
 
-__all__ = ["Sentinels"]
-
 _log = logging.getLogger("streamfw.redis")
 _EVERY = 0.25  # seconds between two questions
 

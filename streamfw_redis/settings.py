@@ -24,8 +24,6 @@ from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tl
 from .redis_py import ignored_warning, sort_options
 from .slots import DEFAULT_TAG
 
-__all__ = ["Settings", "parsed", "url_warnings"]
-
 
 class Settings(BrokerOptions, frozen=True, kw_only=True):
     """The checked options; see `RedisBroker`. Raises `ValueError`, which names the option."""

@@ -13,8 +13,6 @@ from typing import Final
 
 from .layout import raw
 
-__all__ = ["DEFAULT_TAG", "Slot", "hashed_part", "slot_of"]
-
 DEFAULT_TAG: Final = "default"
 _SLOTS: Final = 16384
 

@@ -15,8 +15,6 @@ from typing import Any, TypeAlias, cast
 
 import hiredis
 
-__all__ = ["Argument", "Socket", "pack"]
-
 Argument: TypeAlias = bytes | str | int
 pack = cast("Callable[[tuple[Argument, ...]], bytes]", hiredis.pack_command)  # its stub allows one element
 

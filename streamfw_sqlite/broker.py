@@ -32,8 +32,6 @@ from .own_tables import read_layout
 from .session import SqliteDialect, perform
 from .settings import DRIVERS, Synchronous, parsed
 
-__all__ = ["SqliteBroker"]
-
 
 class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     """Queues in an SQLite file on a local disk, for the processes of one machine. It creates the file and its tables.

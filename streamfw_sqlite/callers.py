@@ -28,8 +28,6 @@ from .private import Aiosqlite, is_aiosqlite
 from .session import is_file, perform
 from .transaction import HandlerConnection
 
-__all__ = ["CallerTransaction"]
-
 T = TypeVar("T")
 _TAKE_LOCK: Final = "update streamfw_format set id = id where 0"
 

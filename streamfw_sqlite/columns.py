@@ -16,8 +16,6 @@ from streamfw.brokerkit.own_tables.options import TIMES, QueueTable
 from streamfw.brokerkit.sql.database import SECOND, Record
 from streamfw.brokerkit.sql.own_columns import OwnColumn
 
-__all__ = ["DeclaredColumn", "column_facts"]
-
 _NULLS_LAST: Final = " nulls last" if sqlite3.sqlite_version_info >= (3, 30) else ""
 _KINDS: Final[dict[str, Kind]] = {  # the first one that the type has
     "BOOL": "boolean",

@@ -29,8 +29,6 @@ from .report_files import ReportFiles
 from .settings import Settings
 from .transaction import HandlerConnection
 
-__all__ = ["MIGRATIONS", "POLL", "SqliteConnection", "migrate", "missing_steps"]
-
 POLL: Final = OWN_POLL  # seconds between two looks for expired leases; commits and due times wake a subscriber earlier
 MIGRATIONS: Final = Migrations(files("streamfw_sqlite") / "migrations")
 _EXISTING: Final = "select name from sqlite_master where name glob 'streamfw_*'" + "".join(

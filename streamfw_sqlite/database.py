@@ -18,8 +18,6 @@ from .settings import Settings
 from .transaction import SqliteTransaction, WriteLock
 from .worker import Files, Worker
 
-__all__ = ["SqliteDatabase"]
-
 T = TypeVar("T")
 
 

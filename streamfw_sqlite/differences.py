@@ -6,8 +6,6 @@ from collections.abc import Iterator
 
 from streamfw.broker import Subscription
 
-__all__ = ["differences"]
-
 
 def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
     """Yield pairs of a subject and a phrase."""

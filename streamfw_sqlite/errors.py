@@ -9,8 +9,6 @@ from streamfw.brokerkit.leases.table import Failure
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 from streamfw.util.printable import one_line
 
-__all__ = ["BUSY", "code_of", "failure", "translated"]
-
 BUSY: Final = (
     "another transaction has been writing for longer than busy_timeout. If it is the caller's own, pass it as using=, "
     "and otherwise keep transactions short"

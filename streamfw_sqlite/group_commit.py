@@ -18,8 +18,6 @@ from streamfw.brokerkit.sql.database import Session, Work
 from .session import perform
 from .worker import Worker
 
-__all__ = ["COMMIT", "GroupCommit"]
-
 T = TypeVar("T")
 COMMIT: Final = "commit -- streamfw"  # a handler's "commit" must not find it prepared, which skips the authorizer
 _MOST: Final = 8  # writes per commit, because the first one waits for the others

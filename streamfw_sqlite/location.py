@@ -14,8 +14,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-__all__ = ["location_warnings"]
-
 MOUNTS: Final = Path("/proc/self/mountinfo")  # only Linux has it; see proc_pid_mountinfo(5)
 # The types of file systems, without the prefix "fuse.".
 _OF_NETWORKS: Final = frozenset(

@@ -24,8 +24,6 @@ from .columns import DeclaredColumn, column_facts
 from .errors import code_of
 from .session import SqliteDialect
 
-__all__ = ["read_layout", "subscribers_layout"]
-
 log = logging.getLogger("streamfw.sqlite")
 _DEFINITIONS: Final = "select type, name, sql from sqlite_master where tbl_name = ? collate nocase and sql is not null"
 _COLUMNS: Final = 'select name, type, "notnull", dflt_value, pk, hidden from pragma_table_xinfo(?) where hidden <> 1'

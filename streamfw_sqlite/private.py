@@ -9,8 +9,6 @@ from typing import Any, Final, TypeVar
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["AIOSQLITE", "Aiosqlite", "is_aiosqlite"]
-
 T = TypeVar("T")
 
 AIOSQLITE: Final = PrivateParts(

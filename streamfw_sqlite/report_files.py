@@ -15,8 +15,6 @@ from pathlib import Path
 from streamfw.contracts.store.processes import FORGOTTEN, StoredReport
 from streamfw.errors import BrokerRefused
 
-__all__ = ["ReportFiles"]
-
 
 class ReportFiles:
     """The files beside one database. The methods block."""

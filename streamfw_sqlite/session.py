@@ -17,8 +17,6 @@ from streamfw.message import Outgoing
 
 from .variables import FEWEST, within_limit
 
-__all__ = ["SqliteDialect", "is_file", "perform"]
-
 T = TypeVar("T")
 _MOST_VARIABLES: Final = 500  # of a list that is not sent as JSON
 _PAGE: Final = 4096

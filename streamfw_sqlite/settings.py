@@ -12,8 +12,6 @@ from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
 
-__all__ = ["DRIVERS", "Settings", "Synchronous", "parsed"]
-
 DRIVERS: Final = ("pysqlite", "aiosqlite")
 Synchronous: TypeAlias = Literal["full", "normal"]
 _RANGES: Final = {"lease": (SHORTEST, LONGEST), "busy_timeout": (0.1, 3600), "max_body": (1, 512 * 1024 * 1024)}

@@ -44,8 +44,6 @@ from .session import is_file, perform
 from .settings import Settings
 from .worker import Worker
 
-__all__ = ["HandlerConnection", "SqliteTransaction", "Transaction", "WriteLock"]
-
 T = TypeVar("T")
 Values: TypeAlias = Sequence[object] | Mapping[str, object]
 _LONG: Final = 0.02  # seconds with the lock, after which other processes get a chance to take it

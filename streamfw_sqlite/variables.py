@@ -8,8 +8,6 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Final
 
-__all__ = ["FEWEST", "within_limit"]
-
 FEWEST: Final = 999
 # A variable, or a part of a statement in which a question mark is none.
 _TOKEN: Final = re.compile(r"""\?\d*|'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/""", re.DOTALL)

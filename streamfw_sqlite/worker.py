@@ -18,8 +18,6 @@ from streamfw.errors import BrokerClosed, BrokerRefused
 from .errors import code_of, translated
 from .settings import Settings
 
-__all__ = ["WATCH", "Files", "Worker"]
-
 T = TypeVar("T")
 _Job: TypeAlias = tuple[Callable[[], object], asyncio.Future[Any], asyncio.AbstractEventLoop]
 WATCH: Final = 0.05  # seconds between two looks for commits of other connections

@@ -8,7 +8,5 @@ from typing import Final
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built import Built
 
-__all__ = ["ADVISERS"]
-
 ADVISERS: Final[set[Callable[[Built, Settings], Iterable[str]]]] = set()
 """Each returns warnings for `App.likely_mistakes`. An integration adds its own."""

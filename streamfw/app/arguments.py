@@ -19,8 +19,6 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import ConfigError
 from streamfw.util.conversions import name_text, url_text
 
-__all__ = ["Arguments"]
-
 T = TypeVar("T")
 _of_apps: Final[WeakValueDictionary[int, Arguments]] = WeakValueDictionary()
 

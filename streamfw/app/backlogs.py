@@ -17,8 +17,6 @@ from streamfw.contracts.supervisor import DONE, Pause, Supervisor
 from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.util.pace import Pace
 
-__all__ = ["Backlogs"]
-
 logger = logging.getLogger("streamfw")
 EVERY: Final = 5.0  # least seconds between two measurements
 _REST: Final = 100  # times the duration of a measurement, because it counts every queue of a server

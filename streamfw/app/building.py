@@ -25,8 +25,6 @@ from streamfw.vocabulary.cases import IN_SWITCHES
 from streamfw.vocabulary.declaration import Declaration, declarations
 from streamfw.vocabulary.router import Router
 
-__all__ = ["build_app"]
-
 _KEYWORDS: Final[Mapping[type, str]] = {
     Outbox: "outbox=..",
     Publisher: "publishers=[..]",

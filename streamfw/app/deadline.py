@@ -12,8 +12,6 @@ from contextlib import suppress
 from streamfw.engine.runtime.offload.dispatch import end_the_process
 from streamfw.engine.runtime.watching.watchdog import name_and_stack, stack_of
 
-__all__ = ["GRACE", "Deadline"]
-
 logger = logging.getLogger("streamfw")
 
 GRACE = 30.0  # seconds in addition to drain_timeout, for the last settlements and for closing the brokers

@@ -23,8 +23,6 @@ from streamfw.engine.runtime.pump import GRACE, Pump
 from streamfw.engine.runtime.state.plan import Counters
 from streamfw.errors import StreamError
 
-__all__ = ["drain"]
-
 logger = logging.getLogger("streamfw")
 _LOOK: Final = 0.05  # seconds between two looks at a pump
 _ANSWER: Final = 3.0  # seconds for one count

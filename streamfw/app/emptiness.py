@@ -21,8 +21,6 @@ from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.errors import BrokerError
 from streamfw.observe.depths import reader_of
 
-__all__ = ["EMPTY", "uncountable", "wait_until_empty"]
-
 logger = logging.getLogger("streamfw")
 EMPTY: Final = 76  # the exit code with which a supervised worker tells its parent
 _SHORTEST: Final = 0.1  # seconds between two looks

@@ -22,8 +22,6 @@ from streamfw.util.functions import location_of, name_of
 from streamfw.vocabulary.declaration import MARKED, declarations
 from streamfw.vocabulary.router import Router
 
-__all__ = ["Handlers"]
-
 Handler = Callable[..., Any]
 _of_apps: WeakSet[Handlers] = WeakSet()
 

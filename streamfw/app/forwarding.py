@@ -9,8 +9,6 @@ from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
-__all__ = ["forwarded", "log_refusals"]
-
 
 async def forwarded(
     build: Callable[[], Built],

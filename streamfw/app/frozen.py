@@ -21,8 +21,6 @@ from typing import Final
 from streamfw.engine.runtime.offload.task_calls import TASK_CALLS
 from streamfw.observe.logs import logs_json
 
-__all__ = ["observed", "show_tasks"]
-
 logger = logging.getLogger("streamfw")
 _SIZE: Final = 1024  # bytes
 _boards: Final[list[mmap.mmap]] = []

@@ -15,8 +15,6 @@ from streamfw.broker import Connection, Subscription
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.built import Built, BuiltSubscriber, LeftOut
 
-__all__ = ["Group", "create_group", "create_groups"]
-
 
 class Group(msgspec.Struct, frozen=True):
     """The result of `App.create_groups` for one subscriber. `broker` is the broker's name in the app.

@@ -19,8 +19,6 @@ from streamfw.observe.findings import finding_of
 from streamfw.observe.left_behind import TAKEN_WITHIN, names_at_risk
 from streamfw.util.printable import one_line
 
-__all__ = ["LeftBehindSearch"]
-
 logger = logging.getLogger("streamfw")
 PAUSES: Final = (0.0, TAKEN_WITHIN + 1, 60.0, UNREAD + 60)
 """Seconds before each look. In a deploy, the processes with the old name stop after the new ones have started."""

@@ -27,8 +27,6 @@ from streamfw.observe.presence import Row
 from streamfw.observe.snapshot import AppSnapshot, SubscriberSnapshot
 from streamfw.util.addresses import same_broker
 
-__all__ = ["Listing", "keeper_of"]
-
 logger = logging.getLogger("streamfw")
 EVERY = 5.0  # seconds between two reports
 LOOK = 1.0  # seconds between two looks for a new phase or pause, which need no snapshot

@@ -7,8 +7,6 @@ from typing import Final
 
 from .wrong_starts import NO_WEB_APP
 
-__all__ = ["missing_attribute"]
-
 _REMEDIES: Final = {
     "include_router": "give routers to the app, as in App(ship, billing)",
     "on_startup after_startup on_shutdown after_shutdown on_event": (

@@ -17,8 +17,6 @@ from streamfw.errors import BrokerError
 from . import pausing
 from .pause_watch import PauseWatch
 
-__all__ = ["PauseFollower"]
-
 logger = logging.getLogger("streamfw")
 
 

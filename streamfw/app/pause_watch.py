@@ -17,8 +17,6 @@ from streamfw.errors import BrokerError, BrokerRefused
 
 from . import pausing
 
-__all__ = ["PauseWatch"]
-
 logger = logging.getLogger("streamfw")
 _RARELY: Final = 60.0  # seconds between two readings while the sources themselves would report a pause
 

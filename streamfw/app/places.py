@@ -9,8 +9,6 @@ from streamfw.engine.assembly.built import Built
 from streamfw.observe.depths import Place
 from streamfw.util.addresses import same_broker
 
-__all__ = ["note_declarations", "note_store"]
-
 
 def note_store(places: Sequence[Place], built: Built) -> None:
     """Set `Place.store` of all places of an app."""

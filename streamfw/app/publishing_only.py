@@ -8,8 +8,6 @@ from streamfw.contracts.store.few_connections import FewConnections
 from streamfw.engine.assembly.built import Built
 from streamfw.outbox.relay import Relay
 
-__all__ = ["spare_connections"]
-
 
 def spare_connections(built: Built, settings: Settings, name: str, connection: Connection) -> None:
     """Call it for a new connection to the broker `name`."""

@@ -15,8 +15,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-__all__ = ["REPLACE", "Restart"]
-
 REPLACE: Final = 75  # EX_TEMPFAIL of sysexits.h
 
 

@@ -20,8 +20,6 @@ from streamfw.broker import Broker
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.engine.publishing.path import PublishPath
 
-__all__ = ["Sandbox", "Seam", "current_sandbox"]
-
 A = TypeVar("A")
 
 

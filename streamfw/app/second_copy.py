@@ -9,8 +9,6 @@ from __future__ import annotations
 import os
 import sys
 
-__all__ = ["imported_twice", "main_module_of_copy", "second_copy"]
-
 
 def second_copy(app: object) -> tuple[str, object] | None:
     """If the main module was imported again under its name, return ``module:name`` and the copy of `app` there."""

@@ -19,8 +19,6 @@ from contextlib import suppress
 
 from streamfw.util.forks import reset_in_forks
 
-__all__ = ["Signals"]
-
 
 class Signals:
     """Calls `arrived` with the name of each of these signals, in any thread, until `close`. Create it in the event loop

@@ -44,8 +44,6 @@ from streamfw.outcome import Outcome, Release, Retry
 from .frozen import observed
 from .restart import Restart
 
-__all__ = ["KINDS", "TASK_HANDLERS", "StuckWatch", "Tasks"]
-
 logger = logging.getLogger("streamfw")
 GRACE: Final = 3.0  # seconds; less than `workers.GRACE`, after which a drain ends like a crash
 LAST: Final = 5.0  # seconds

@@ -25,8 +25,6 @@ from streamfw.util.cancellation import ended
 
 from .templates import Choice, choose, retire
 
-__all__ = ["Subscribed", "Subscriptions"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -7,8 +7,6 @@ import logging
 from streamfw.brokerkit.own_tables.routes import FindsTables
 from streamfw.engine.assembly.built import Built
 
-__all__ = ["tables_in_store"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -13,8 +13,6 @@ from streamfw.observe.diagnosis import Diagnosis, gravest
 from streamfw.observe.metrics import _GAUGES
 from streamfw.observe.snapshot import SubscriberSnapshot
 
-__all__ = ["total_of"]
-
 
 def total_of(
     model: SubscriberSnapshot, parts: Sequence[SubscriberSnapshot], counting: Sequence[BuiltSubscriber]

@@ -18,8 +18,6 @@ from streamfw.util.functions import name_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.template import filled, placeholders_in, shape_of, text_of_value, value_as, values_in
 
-__all__ = ["Choice", "choose", "finder_at", "retire", "subscriptions_for"]
-
 _RESERVED: Final = ("streamfw.", "outbox.", "schedule.", ON_DEAD_LETTER, "amq.", "__")  # the last two by servers
 
 

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, T
 from streamfw.errors.task_methods import explain_task_method
 from streamfw.util.refusal import Refusal
 
-__all__ = ["NO_CONTEXT", "NO_WEB_APP", "Running", "run_context"]
-
 A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -17,8 +17,6 @@ from streamfw.features.shared.options import Shared
 
 from .schemas import Json
 
-__all__ = ["channel_bindings", "receiving", "sending", "server_of", "source_of"]
-
 _AMQP: Final = {"bindingVersion": "0.3.0"}
 _KAFKA: Final = {"bindingVersion": "0.5.0"}
 _SECURE: Final = {"kafka+tls": "kafka-secure", "amqps": "amqps"} | dict.fromkeys(

@@ -9,8 +9,6 @@ from msgspec.structs import replace
 from .compatibility import Comparison
 from .reading import Document, DocumentError, Message, Operation, Schema
 
-__all__ = ["breaking_changes"]
-
 
 def breaking_changes(old: object, new: object) -> list[str]:
     """Return a sentence for each change that breaks the services that read from the app or publish to it.

@@ -20,8 +20,6 @@ from msgspec.structs import fields, replace
 
 from .reading import Document, DocumentError, Schema
 
-__all__ = ["Comparison"]
-
 _Problem: TypeAlias = tuple[str, str]  # a path within the value, and a sentence
 _ANY: Final = Schema()
 _FIELDS: Final = fields(Schema)

@@ -33,8 +33,6 @@ from streamfw.vocabulary.template import placeholders_in
 from . import bindings
 from .schemas import BINARY, Json, Schemas, free_key
 
-__all__ = ["document_of"]
-
 _JSON: Final = "application/json"
 _CORRELATED: Final = {"correlationId": {"location": f"$message.header#/{CORRELATION_ID}"}}
 _EVENT: Final = {"type": "object", "properties": {"op": {"enum": list("cudrt")}}, "required": ["op", "source"]}

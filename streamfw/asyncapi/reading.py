@@ -12,8 +12,6 @@ from msgspec import UNSET, field
 
 from streamfw.errors import StreamError
 
-__all__ = ["Document", "DocumentError", "Message", "Operation", "Schema"]
-
 
 class DocumentError(StreamError):
     """A document is not AsyncAPI 3, or is incomplete."""

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from pydantic.json_schema import GenerateJsonSchema
     from pydantic_core import core_schema
 
-__all__ = ["Json", "pydantic_generator", "refine"]
 
 Json: TypeAlias = dict[str, Any]
 _ZONE: Final = "x-streamfw-timezone"

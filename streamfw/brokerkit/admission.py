@@ -17,8 +17,6 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .secrets import SecretUnavailable
 
-__all__ = ["Admission"]
-
 T = TypeVar("T")
 _AGAIN: Final = 2.0  # seconds between two probes
 _CAUSES: Final = 8  # that were logged in one outage, and are not logged again

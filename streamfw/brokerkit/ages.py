@@ -34,8 +34,6 @@ from streamfw.errors import ArgumentError
 from streamfw.message import DUE, Message
 from streamfw.message.delivery import Delivery
 
-__all__ = ["NOW", "PUBLISHED", "due_since", "end_of_delay"]
-
 PUBLISHED: Final = 0.0
 NOW: Final = math.inf
 """Times that stand for the broker's own: that of the publication, and the present one."""

@@ -12,8 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal, Protocol, TypeAlias
 
-__all__ = ["Moves", "ServerWatch", "State"]
-
 State: TypeAlias = Literal["open", "closed", "lost"]
 """Of a connection. ``closed``: this process has closed it while it worked."""
 

@@ -19,19 +19,6 @@ import msgspec
 from streamfw.errors import ArgumentError
 from streamfw.message import LAST_ERROR, NO_HEADERS, REPLY_TO, Headers, with_due
 
-__all__ = [
-    "ASKING",
-    "FAILED",
-    "decode",
-    "encode",
-    "interruption",
-    "last_error",
-    "readable",
-    "rescheduled",
-    "with_error",
-    "with_interruption",
-]
-
 ASKING = f'"{REPLY_TO}"'.encode()
 """Part of the column's value if the message asks for a reply. (Other messages rarely contain it.)"""
 FAILED = f'"{LAST_ERROR}"'.encode()

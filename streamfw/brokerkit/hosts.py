@@ -14,8 +14,6 @@ from typing import Final, TypeAlias
 
 from streamfw.errors import BrokerUnavailable
 
-__all__ = ["best_first", "trying"]
-
 Host: TypeAlias = tuple[str, int]
 
 SILENT = 1.0  # seconds after which an attempt that its caller gives up counts as failed

@@ -11,8 +11,6 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-__all__ = ["IDLE", "IDLE_OPTION", "INTERVAL", "PROBES", "keep_alive"]
-
 IDLE_OPTION: Final = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the latter on macOS
 # The first probe after 30 s, and the end after another 30 s without an answer. Systems begin after two hours.
 IDLE: Final = 30

@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-__all__ = ["LoopCall"]
-
 
 class LoopCall:
     """Merges the requests that come before the function has run.

@@ -15,8 +15,6 @@ from importlib.resources.abc import Traversable
 
 import msgspec
 
-__all__ = ["Migration", "read_migrations"]
-
 
 class Migration(msgspec.Struct, frozen=True):
     """One migration: its number, a short description, its SQL, and which releases can work with the result."""

@@ -19,8 +19,6 @@ from typing import Final
 
 from streamfw.message import LETTER_TO, ON_DEAD_LETTER, ORIGIN, ORIGIN_OFFSET, Headers
 
-__all__ = ["RETRY_ATTEMPT", "is_unasked_copy"]
-
 log = logging.getLogger("streamfw")
 
 RETRY_ATTEMPT: Final = "streamfw-attempt"  # the header of a copy in a retry topic

@@ -6,8 +6,6 @@ from streamfw.broker import Broker, Subscription
 from streamfw.contracts.administration import Pausing
 from streamfw.contracts.store.pauses import GroupPause, PauseStore
 
-__all__ = ["pause_of"]
-
 
 def pause_of(subscription: Subscription, broker_name: str, broker: Broker) -> GroupPause:
     """Return the pause of a group, as its keeper has it."""

@@ -6,8 +6,6 @@ import math
 import random
 from typing import Final
 
-__all__ = ["Polls"]
-
 _FASTER: Final = 5  # times as many polls as for an idle table, at most
 _SHORTEST: Final = 0.05  # seconds, unless `poll` is shorter
 

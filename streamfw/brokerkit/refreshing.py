@@ -16,8 +16,6 @@ from streamfw.contracts.supervisor import Supervisor
 from .secrets import Secret
 from .trouble import Trouble
 
-__all__ = ["keep_fresh"]
-
 _SOONEST: Final = 1.0  # seconds between two reads when a token is about to expire
 
 

@@ -18,8 +18,6 @@ from streamfw.util.signatures import signature_of
 
 from .urls import tls_context
 
-__all__ = ["Password", "Secret", "SecretUnavailable", "certificate_alert", "current_tls"]
-
 Password: TypeAlias = str | Callable[[], str | Awaitable[str]]
 """A secret as text, or a function without parameters, sync or async, that returns it."""
 

@@ -10,8 +10,6 @@ from streamfw.util.conversions import url_text
 
 from .option_errors import choices_of
 
-__all__ = ["LONGEST_URL", "clean_url", "spelt_for", "unwrapped"]
-
 LONGEST_URL: Final = 128 * 1024
 _BLANK: Final = " \t\r\n\xa0\u200b\ufeff"
 _QUOTES: Final = ('""', "''", "``", "“”", "‘’")

@@ -13,8 +13,6 @@ from typing import Final
 from streamfw.errors import redact
 from streamfw.util.program import program, with_program
 
-__all__ = ["completed", "proposed", "proposing_for"]
-
 _options: Final[ContextVar[Mapping[str, str]]] = ContextVar("options")
 _LOGGERS: Final = ("streamfw", "streamfw.postgres", "streamfw.mysql", "streamfw.kafka")  # those with hints
 _COMMAND: Final = re.compile(r"`(streamfw (?!run|check|capture|asyncapi)[a-z][^`\n]*)`")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from importlib.resources import files
 
-__all__ = ["alerts"]
-
 
 def alerts() -> None:
     """Print alert rules for Prometheus. Save them, and name the file under rule_files."""

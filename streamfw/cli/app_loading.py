@@ -27,8 +27,6 @@ from streamfw.vocabulary.declaration import declarations
 
 from .output import CommandError
 
-__all__ = ["TASKS", "app_or_tasks", "load_app", "tasks_app"]
-
 TASKS: Final = "streamfw.integrations.django.tasks:app"
 
 

@@ -20,8 +20,6 @@ from .app_loading import app_or_tasks, load_app
 from .output import AsJson, CommandError, counted, reporting, say, say_json
 from .run import AppName
 
-__all__ = ["asyncapi"]
-
 LARGEST: Final = 16 * 1024 * 1024  # bytes
 
 

@@ -13,8 +13,6 @@ from streamfw.broker import Broker
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.contracts.unique import UniqueMessages
 
-__all__ = ["CHANGE", "OWN_ID", "REFUSED", "UNIQUE_AT_ONCE", "UNIQUE_LATER", "Uses", "providers"]
-
 REFUSED = "no"
 _UNIQUE = "publish_unique, cancel, reschedule"
 # Uses whose meaning depends on the broker.

@@ -37,8 +37,6 @@ from .output import (
 from .run import AppName
 from .subscriber_list import show_subscribers
 
-__all__ = ["check"]
-
 
 @reporting
 def check(

@@ -14,8 +14,6 @@ from streamfw import __version__
 
 from .typer_help import Program
 
-__all__ = ["SUMMARIES", "make_program"]
-
 _GROUP: Final = "streamfw.commands"
 _ANYTHING: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
 _OWN: Final = {

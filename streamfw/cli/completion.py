@@ -13,8 +13,6 @@ from collections.abc import Generator, Iterator, MutableMapping
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
-__all__ = ["complete_app", "completing", "join_colons"]
-
 _VARIABLE = "_STREAMFW_COMPLETE"
 _MOST = 300  # largest number of modules to read per directory
 _LARGEST = 1_000_000  # largest module to read, in bytes

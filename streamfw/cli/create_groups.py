@@ -9,8 +9,6 @@ from .brokers import not_memory
 from .output import BrokerUrl, reporting, say
 from .run import AppName
 
-__all__ = ["create_groups"]
-
 
 @reporting
 def create_groups(app: AppName = None, broker: BrokerUrl = None) -> None:

@@ -20,8 +20,6 @@ from .app_loading import load_app, tasks_app
 from .brokers import app_of_settings, broker_of_command, not_memory
 from .output import AppOption, BrokerUrl, CommandError, reporting, say, warn_of_placeholders
 
-__all__ = ["dashboard"]
-
 
 @reporting
 def dashboard(

@@ -61,8 +61,6 @@ from .output import (
 from .status import depths_of, raise_all
 from .typer_help import Program
 
-__all__ = ["commands"]
-
 T = TypeVar("T")
 
 commands = Program(help="Look at dead letters, put them back, or discard them.", invoke_without_command=True)

@@ -14,8 +14,6 @@ from .brokers import not_memory
 from .completion import complete_app
 from .output import BrokerUrl, CommandError, reporting
 
-__all__ = ["fire"]
-
 
 @reporting
 def fire(

@@ -27,8 +27,6 @@ from .brokers import Place, built_with_store, missing_data, not_memory, on_broke
 from .output import AppOption, BrokerUrl, CommandError, age, confirm, counted, reporting, say, warn
 from .peek import group_at
 
-__all__ = ["forget"]
-
 
 @reporting
 def forget(

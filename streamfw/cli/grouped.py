@@ -13,8 +13,6 @@ from streamfw.observe.messages import group_of
 
 from .output import CommandError
 
-__all__ = ["of_group"]
-
 
 @runtime_checkable
 class _Grouped(Protocol):

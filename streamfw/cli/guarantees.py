@@ -16,8 +16,6 @@ from streamfw.observe.promises import standing_of, title_of
 from streamfw.orm.base import Orm
 from streamfw.outbox import Tracked
 
-__all__ = ["by_handlers", "guarantees_of", "notable_guarantees"]
-
 Row = TypeVar("Row", bound=Hashable)
 _IN_STORE = (
     "in the store {!r}, with an inbox and an outbox: the writes happen once, two messages with one id count as one, "

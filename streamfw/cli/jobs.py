@@ -26,8 +26,6 @@ from .messages import shown_body
 from .output import AppOption, AsJson, BrokerUrl, CommandError, console, meant, reporting, say, say_json, table
 from .typer_help import Program
 
-__all__ = ["commands", "release_sets"]
-
 commands = Program(help="List jobs, or show or cancel one by its id.", no_args_is_help=True)
 
 _WHOLE_ID = 44  # characters of an id that are never folded; the members of a set have up to that many

@@ -13,8 +13,6 @@ import msgspec
 from streamfw.errors import CommandError
 from streamfw.util.daemon_thread import in_daemon_thread
 
-__all__ = ["BadLine", "json_lines"]
-
 _CHUNK: Final = 256 * 1024
 _validate: Final = msgspec.json.Decoder(msgspec.Raw).decode
 

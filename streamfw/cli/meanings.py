@@ -17,8 +17,6 @@ from streamfw.util.addresses import same_broker
 from .calls import CHANGE, OWN_ID, UNIQUE_AT_ONCE, UNIQUE_LATER, Uses
 from .output import handler_of
 
-__all__ = ["Meaning", "Side", "changed_meanings"]
-
 
 class Side(msgspec.Struct, frozen=True):
     """An app on one default broker. `store`: the broker of its setting `store`, which may be the same database."""

@@ -20,8 +20,6 @@ from .guarantees import by_handlers, guarantees_of
 from .meanings import Meaning, Side, changed_meanings
 from .output import console, handler_of, say, source_of, table
 
-__all__ = ["show_moves"]
-
 Changes = tuple[tuple[str, str, str], ...]
 _PROVIDED = {"broker": "by the broker", "store": "by the store", REFUSED: "refused at the call"}
 _DECLARED = "declared by the broker"

@@ -26,8 +26,6 @@ from .app_loading import tasks_app
 from .brokers import broker_of_command, built_of, built_with_store, not_memory, on_broker, subscriptions_of
 from .output import AppOption, BrokerUrl, CommandError, reporting, say
 
-__all__ = ["pause", "resume", "set_paused"]
-
 Name: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="What the groups subscribe to.")]
 Group: TypeAlias = Annotated[
     str | None, typer.Option("--group", metavar="GROUP", help="Only this group (default: all, or those of --app).")

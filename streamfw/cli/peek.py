@@ -23,8 +23,6 @@ from .brokers import Place, built_with_store, missing_data, not_memory, on_broke
 from .messages import TaskOption, as_records, show_message
 from .output import AppOption, AsJson, BrokerUrl, CommandError, reporting, say, say_json, warn
 
-__all__ = ["group_at", "peek"]
-
 _SEARCHED = (100, 10_000)  # messages in which --task looks, first and at most
 
 

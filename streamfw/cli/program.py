@@ -6,6 +6,4 @@ from typing import Final
 
 from .commands import make_program
 
-__all__ = ["program"]
-
 program: Final = make_program()

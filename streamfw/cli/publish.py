@@ -35,8 +35,6 @@ from .brokers import Place, built_of, missing_data, not_memory, place_of
 from .lines import BadLine, json_lines
 from .output import AppOption, BrokerUrl, CommandError, console, counted, reporting, show_errors, warn
 
-__all__ = ["publish"]
-
 _TOGETHER = 1000  # messages per call of Connection.publish
 _LARGEST = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]

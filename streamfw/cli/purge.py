@@ -18,8 +18,6 @@ from .brokers import built_with_store, not_memory, on_broker, place_of
 from .output import AppOption, AsJson, BrokerUrl, CommandError, confirm, counted, reporting, say, say_json
 from .peek import group_at
 
-__all__ = ["discard", "purge"]
-
 Name: TypeAlias = Annotated[str, typer.Argument(metavar="NAME", help="Where the messages wait.")]
 Group: TypeAlias = Annotated[
     str | None, typer.Option("--group", metavar="GROUP", help="The group (default: the only one).")

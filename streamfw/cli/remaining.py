@@ -26,8 +26,6 @@ from .app_loading import load_app
 from .brokers import built_of, not_memory, on_broker
 from .output import counted, warn
 
-__all__ = ["Remaining", "remaining_of"]
-
 
 class Remaining(msgspec.Struct, frozen=True):
     """A queue that is not known to be empty. `what`: its messages, in words."""

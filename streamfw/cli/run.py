@@ -30,8 +30,6 @@ from .app_loading import app_or_tasks, load_app
 from .completion import complete_app
 from .output import BrokerUrl, CommandError, reporting
 
-__all__ = ["AppName", "run"]
-
 AppName = Annotated[
     str | None,
     typer.Argument(

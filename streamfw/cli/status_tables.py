@@ -16,8 +16,6 @@ from streamfw.util.quantities import size
 
 from .output import age, console, counted, number, say, table
 
-__all__ = ["Reading", "show_processes", "show_queues"]
-
 _TEXTS: Final = ("name", "group", "state", "host", "version", "queues")  # the other columns have numbers
 
 

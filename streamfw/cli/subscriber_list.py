@@ -8,8 +8,6 @@ from streamfw.engine.assembly.transaction_plan import TransactionPlan
 
 from .output import console, handler_of, say, source_of, table
 
-__all__ = ["show_subscribers"]
-
 _COLUMNS = ("handler", "source", "group", "workers", "order", "transactional", "attempts", "dead letter")
 
 

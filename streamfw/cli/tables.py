@@ -19,8 +19,6 @@ from rich.text import Text
 
 from streamfw.util.printable import one_line
 
-__all__ = ["FittingTable"]
-
 
 class FittingTable(Table):
     """A table of text, which escapes control characters."""

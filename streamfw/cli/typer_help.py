@@ -14,8 +14,6 @@ from typer.models import ArgumentInfo
 from streamfw.errors.passwords import without_passwords
 from streamfw.util.printable import printable
 
-__all__ = ["Program"]
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from uuid import UUID
 
-__all__ = ["framing_of"]
-
 
 def framing_of(body: object) -> str | None:
     """Name the framing that a body seems to have, with its schema."""

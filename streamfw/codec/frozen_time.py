@@ -7,8 +7,6 @@ import datetime as dt
 
 import msgspec
 
-__all__ = ["current_class", "decode_date", "encode_date", "is_date_class", "real_date"]
-
 
 def _real_class(kind: type) -> type:
     """Return the class that a fake of freezegun stands for, and any other class as it is."""

@@ -34,8 +34,6 @@ from . import pydantic_bodies
 from .frozen_time import current_class, decode_date
 from .type_hints import without_none
 
-__all__ = ["ANY", "RowType", "Wanted", "decimal_of", "json_value", "number_value", "takes_text"]
-
 Wanted: TypeAlias = frozenset[type]
 """The classes that a field and its elements may have. `list` stands for any sequence, and `dict` for any object."""
 ANY: Final[Wanted] = frozenset()

@@ -8,8 +8,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ["encoded_twice"]
-
 _IS_TEXT: Final = re.compile(r"got `str`$|^Input should be (an object|a valid).* - at `\$`$")
 """How msgspec and pydantic complain that the whole body is text."""
 

@@ -26,7 +26,6 @@ from .conversion import converted, takes_function
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-__all__ = ["is_django", "is_secret", "make_broker", "missing_package", "options_for", "schemes"]
 
 EXTRAS: Final = {
     "asyncpg": "postgres",

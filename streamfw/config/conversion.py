@@ -11,8 +11,6 @@ from streamfw.brokerkit.option_errors import choices_of, near
 from streamfw.brokerkit.spelling import spelt_for
 from streamfw.util.advice import FOR_TIME_ZONES, as_attempts
 
-__all__ = ["converted", "takes_function"]
-
 
 def converted(
     prefix: str, table: Mapping[str, Any], kinds: Mapping[str, Any], known: Iterable[str]

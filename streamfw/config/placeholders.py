@@ -10,8 +10,6 @@ import msgspec
 
 from .reading import PREFIX
 
-__all__ = ["placeholder_warnings"]
-
 _PLACEHOLDER: Final = re.compile(r"\$\{[A-Za-z_][^{}]*\}|(^|:)\$[A-Z_][A-Z0-9_]*($|[@,])")
 """``${NAME}`` anywhere, or ``$NAME`` as a whole value or a whole password."""
 

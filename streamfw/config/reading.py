@@ -37,8 +37,6 @@ from .conversion import converted
 from .settings import BrokerTable, Settings, SubscriberSettings
 from .toml_files import read_toml
 
-__all__ = ["load", "read", "read_options", "use_defaults"]
-
 PREFIX: Final = "STREAMFW_"
 CONFIG: Final = "STREAMFW_CONFIG"
 _OF_KUBERNETES: Final = re.compile(

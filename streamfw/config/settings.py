@@ -6,8 +6,6 @@ from typing import Any, Literal
 
 import msgspec
 
-__all__ = ["BrokerTable", "Settings", "SubscriberSettings"]
-
 
 class BrokerTable(dict[str, Any]):
     """The URL and options of a broker. `origin` is the variable or file that the URL comes from."""

@@ -8,8 +8,6 @@ from typing import Any, Final
 
 from streamfw.errors import ConfigError
 
-__all__ = ["DEEPEST", "LARGEST", "read_toml"]
-
 LARGEST: Final = 1024 * 1024  # bytes
 DEEPEST: Final = 32
 # tomllib needs quadratic time and memory for the parts of a dotted key, so such a key is found before it runs.

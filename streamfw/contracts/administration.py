@@ -17,24 +17,6 @@ from streamfw.outcome import DeadLetter
 from .optional import Contract
 from .subscription import Subscription
 
-__all__ = [
-    "PORTION",
-    "Administration",
-    "DeadLetters",
-    "Detail",
-    "Details",
-    "Discarding",
-    "Finished",
-    "LogStatus",
-    "MessageHistory",
-    "Pausing",
-    "Portion",
-    "QueueStatus",
-    "Removal",
-    "Retrying",
-    "RetryingMessage",
-]
-
 
 class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The position of a group in the log of a database, which does not count messages.

@@ -16,17 +16,6 @@ from streamfw.util.conversions import member_value
 
 from .broker import Broker, Capabilities, Connection, Exemption, Source, Subscription
 
-__all__ = [
-    "BROADCAST_PREFIX",
-    "PREFIX",
-    "Broadcast",
-    "Broadcasts",
-    "ListenerGroups",
-    "is_broadcast",
-    "lack_of",
-    "seen_from",
-]
-
 BROADCAST_PREFIX: Final = "streamfw.broadcast."
 PREFIX: Final = slice(len(BROADCAST_PREFIX))
 """For code that runs per message: ``name[PREFIX] == BROADCAST_PREFIX`` needs no call."""

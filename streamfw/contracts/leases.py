@@ -7,8 +7,6 @@ from typing import TypeAlias
 
 from streamfw.message.delivery import Delivery
 
-__all__ = ["Claim", "LeasedDelivery", "RowId"]
-
 RowId: TypeAlias = Hashable
 
 

@@ -6,8 +6,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ["PROMISES", "Exemption"]
-
 PROMISES: Final = {
     "delivery": "at least once: a message whose handler did not finish is delivered again, also after a crash",
     "no repeats": "an orderly start or stop repeats no finished message",

@@ -6,8 +6,6 @@ from typing import Final, Protocol, runtime_checkable
 
 from streamfw.message import Headers
 
-__all__ = ["ROUTING_KEY", "DeclaredTarget", "DeclaresTargets", "is_routing_key", "routing_key_of"]
-
 ROUTING_KEY: Final = "x-streamfw-routing-key"
 """The header that takes ``routing_key=`` to the broker's connection, through any store. Earlier releases refuse to
 publish such a name on RabbitMQ, so their relays make a dead letter of the message instead of routing it by its key."""

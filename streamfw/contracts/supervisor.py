@@ -28,8 +28,6 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
 from streamfw.errors.tracebacks import summary_of
 from streamfw.util.cancellation import ended
 
-__all__ = ["DONE", "Pause", "Supervisor", "rest", "supervisor_of", "within"]
-
 T = TypeVar("T")
 log = logging.getLogger("streamfw")
 _ATTRIBUTE: Final = "_streamfw_supervisor"

@@ -32,8 +32,6 @@ from .selection import change_selected
 from .service import service_of
 from .site import Site
 
-__all__ = ["Dashboard"]
-
 _CHANGES: Final[Mapping[str, Change]] = {
     **CHANGES,
     "retry-jobs": partial(change_selected, retry=True),

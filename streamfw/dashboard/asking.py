@@ -14,8 +14,6 @@ from streamfw.broker import Connection
 from .brokers import BrokerWatcher
 from .watching import reason_of
 
-__all__ = ["ANSWER_TIME", "asking"]
-
 ANSWER_TIME: Final = 60.0  # seconds for the answer of a broker
 
 

@@ -24,8 +24,6 @@ from .pages import dead_letters
 from .pausing import set_paused
 from .site import AFTER_CHANGE, Site
 
-__all__ = ["CHANGES"]
-
 logger = logging.getLogger("streamfw")
 Change: TypeAlias = Callable[[Site, Request, QueryParams], Awaitable[Response]]
 

@@ -13,8 +13,6 @@ from .history import DAY
 from .rates import Flow
 from .watching import SPAN
 
-__all__ = ["SPANS", "SPARK", "Chart", "Line", "Series", "chart", "depth_series", "depth_sparks", "flow_series"]
-
 Series: TypeAlias = Sequence[tuple[float, float]]
 SPARK: Final = 40  # points of a small chart
 SPANS: Final = {"10min": SPAN, "1h": 3600.0, "24h": DAY}

@@ -23,8 +23,6 @@ from .problems import retries_of
 from .service import QueueKey
 from .site import AFTER_CHANGE, Site
 
-__all__ = ["can_discard", "discard_message", "message"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -9,8 +9,6 @@ from typing import Final, NamedTuple
 from .brokers import BrokerWatcher
 from .service import Publication, QueueKey, Service, Subscriber
 
-__all__ = ["Drawing", "drawing_of"]
-
 _WIDTH = 250
 _HEIGHT = 48
 _ROW = 60

@@ -9,8 +9,6 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from .watching import SPAN
 
-__all__ = ["DAY", "History"]
-
 DAY: Final = 86_400.0
 # The age up to which readings stay in each tier, and the seconds that one of them covers there.
 _TIERS: Final = ((SPAN, 0.0), (7200.0, 60.0), (DAY, 600.0))

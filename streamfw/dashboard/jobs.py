@@ -21,8 +21,6 @@ from .asking import asking
 from .service import QueueKey
 from .site import Site
 
-__all__ = ["jobs", "letters_of"]
-
 ROWS: Final = 50  # jobs on a page
 _MEMBERS: Final = 1000  # of a set, that its page may read per interval
 

@@ -23,8 +23,6 @@ from streamfw.observe.error_groups import by_error, digest
 from streamfw.observe.messages import all_of, error_of, is_dead_letter, matching, origin_of
 from streamfw.util.quantities import counted
 
-__all__ = ["MOST", "Changed", "browse", "change", "chosen_by", "find", "fingerprint", "requeue_all", "to_confirm"]
-
 MOST: Final = 50_000  # letters that a request reads into memory
 _FIRST: Final = 10  # letters that a page reads before it knows their size
 _HEAVY: Final = 50 * 1024**2  # bytes of bodies after which a page does not ask for ten times as many letters

@@ -37,8 +37,6 @@ from .schedules import run, schedules
 from .selection import selected
 from .site import Site
 
-__all__ = ["PAGES", "dead_letters"]
-
 Page: TypeAlias = Callable[[Site, Request], Awaitable[Response]]
 _ROWS: Final = 50  # queues on the first screen
 _MESSAGES: Final = 20

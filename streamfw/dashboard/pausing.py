@@ -18,8 +18,6 @@ from .brokers import BrokerWatcher
 from .service import QueueKey
 from .site import AFTER_CHANGE, Site
 
-__all__ = ["keeper_of", "set_paused"]
-
 logger = logging.getLogger("streamfw")
 
 

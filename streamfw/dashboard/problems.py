@@ -32,8 +32,6 @@ from .processes import ProcessWatcher
 from .rates import Flow
 from .service import QueueKey, Subscriber
 
-__all__ = ["Problem", "diagnoses_of", "problems_of", "retries_of"]
-
 _IN_OUTAGE: Final = ("away", "blocked")  # the states that an outage explains
 _FAILING: Final = 0.25  # the share of failed attempts that is pointed out
 _FEW: Final = 5  # fewer failures say nothing about a share

@@ -22,8 +22,6 @@ from streamfw.util.quantities import age, counted, number, size
 from .charts import SPANS, SPARK, Chart, chart, depth_series, depth_sparks, flow_series
 from .letters import MOST, fingerprint
 
-__all__ = ["link", "templates"]
-
 
 def link(root: str, page: str = "", /, **query: object) -> str:
     """Return the path of a page. Names are in the query, because they may contain any character."""

@@ -22,8 +22,6 @@ from .brokers import BrokerWatcher
 from .service import Subscriber
 from .site import Site
 
-__all__ = ["fire", "run", "schedules"]
-
 logger = logging.getLogger("streamfw")
 
 

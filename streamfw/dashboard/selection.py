@@ -34,8 +34,6 @@ from .service import QueueKey
 from .site import Site
 from .watching import reason_of
 
-__all__ = ["change_selected", "selected"]
-
 logger = logging.getLogger("streamfw")
 
 

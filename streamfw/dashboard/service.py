@@ -20,8 +20,6 @@ from streamfw.jobs.recorder import job_name
 from streamfw.observe.depths import Place, mark_repeated
 from streamfw.outbox.outbox import queue_of
 
-__all__ = ["Publication", "QueueKey", "Service", "Subscriber", "service_of"]
-
 
 class QueueKey(NamedTuple):
     """A queue. `broker` is the broker's name in the app."""

@@ -21,8 +21,6 @@ from .processes import Endpoint, ProcessWatcher
 from .rendering import link, templates
 from .service import QueueKey, Service
 
-__all__ = ["AFTER_CHANGE", "Site"]
-
 AFTER_CHANGE: Final = 1.0  # seconds to wait for the reading that shows a change
 _PATIENCE: Final = 0.1  # seconds that a page waits for a first reading; then it says that it is loading
 _SHORTEST: Final = 10.0  # seconds that charts show at first

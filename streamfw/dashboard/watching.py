@@ -22,8 +22,6 @@ from streamfw.contracts.supervisor import Supervisor, rest
 from streamfw.errors import StreamError
 from streamfw.util.pace import Pace
 
-__all__ = ["REST", "SPAN", "Watcher", "reason_of"]
-
 logger = logging.getLogger("streamfw")
 
 UNSEEN: Final = 30.0

@@ -8,8 +8,6 @@ from typing import Any, Final, NamedTuple
 
 from streamfw.brokerkit.option_errors import near
 
-__all__ = ["Declared", "Kind", "kind_in"]
-
 
 class Kind(NamedTuple):
     """The type of a column, or of its elements. `digits`: its scale, or the length of a bit string."""

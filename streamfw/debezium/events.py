@@ -21,8 +21,6 @@ from streamfw.codec.row_types import ANY, RowType, json_value
 from .columns import Declared, Kind, kind_in
 from .values import UNAVAILABLE, Ambiguous, ColumnReader
 
-__all__ = ["DebeziumEnvelope"]
-
 _OPERATIONS: Final[dict[str, Operation]] = {
     "c": "insert",
     "u": "update",

@@ -18,16 +18,6 @@ from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_valu
 
 from .columns import Kind
 
-__all__ = [
-    "INFINITE_DAYS",
-    "PLACEHOLDER",
-    "PLACEHOLDER_UUID",
-    "UNAVAILABLE",
-    "Ambiguous",
-    "ColumnReader",
-    "decimal_text",
-]
-
 PLACEHOLDER: Final = "__debezium_unavailable_value"
 PLACEHOLDER_UUID: Final = "b68a35a7-17ad-35b3-af2a-ae46edb4545a"
 _TEXTS: Final = (PLACEHOLDER, b64encode(PLACEHOLDER.encode()).decode(), f'{{"{PLACEHOLDER}":"{PLACEHOLDER}"}}')

@@ -24,8 +24,6 @@ from streamfw.util.printable import one_line
 
 from .surroundings import Surroundings, is_outbox
 
-__all__ = ["JobRecords", "records_of"]
-
 logger = logging.getLogger("streamfw")
 _KEEP: Final = Jobs().keep.total_seconds()
 _LATE_PAUSES: Final = (0.1, 2 * PROMPT)  # seconds between the looks for records that follow their messages

@@ -24,8 +24,6 @@ from .records import JobRecords, records_of
 from .stored import remove_forwarded, remove_stored
 from .surroundings import Surroundings, is_outbox
 
-__all__ = ["OUTBOX_LOSS", "Discarded", "Removed", "discard", "outbox_refusal", "purge", "refusal"]
-
 OUTBOX_LOSS: Final = "its messages are committed, and have not reached their broker, so no group would ever get them"
 
 

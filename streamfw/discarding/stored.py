@@ -16,8 +16,6 @@ from streamfw.outbox.outbox import restored
 
 from .surroundings import Surroundings, is_outbox
 
-__all__ = ["peek_stored", "remove_forwarded", "remove_stored"]
-
 _ROWS: Final = 10_000  # that a look reads of a queue, which has the messages of all names
 
 

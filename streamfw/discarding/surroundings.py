@@ -12,8 +12,6 @@ from streamfw.engine.assembly.subscribing.template_use import models_for
 from streamfw.errors import Unsupported
 from streamfw.outbox.outbox import queue_of
 
-__all__ = ["Surroundings", "is_outbox"]
-
 
 def is_outbox(name: str) -> bool:
     """Return whether a relay still has to send the messages at this name."""

@@ -7,8 +7,6 @@ from typing import Final
 
 from streamfw.errors import BrokerError
 
-__all__ = ["error_of_handler", "refusal_behind"]
-
 _REFUSAL: Final = "_streamfw_refusal"
 
 

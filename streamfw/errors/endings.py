@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import sys
 
-__all__ = ["ends_app"]
-
 
 def ends_app(error: BaseException) -> bool:
     """Return whether `error` asks for the end of the program, or of its test, as ``pytest.fail`` does. Any other

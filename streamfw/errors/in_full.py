@@ -8,8 +8,6 @@ from typing import Final
 
 from .passwords import without_passwords
 
-__all__ = ["class_path", "full_traceback", "shortened"]
-
 MOST_BYTES: Final = 64 * 1024
 _GAP: Final = b"\n..\n"
 

@@ -7,8 +7,6 @@ from typing import Final
 
 from streamfw.errors import redact
 
-__all__ = ["without_passwords"]
-
 # Without punctuation at the end, which belongs to the sentence around it.
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,40}://[^\s'\"<>]*[^\s'\"<>),.:;]")
 _SECRET: Final = re.compile(

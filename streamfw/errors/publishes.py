@@ -9,17 +9,6 @@ from typing import Final
 
 from streamfw.errors import BrokerError, Duplicate, PublishError, Rejected, Unsupported
 
-__all__ = [
-    "CALLER_REPORTS",
-    "WHILE_RUNNING",
-    "TransactionFailed",
-    "caused",
-    "is_final",
-    "lacks_right",
-    "never_succeeds",
-    "reported_by_caller",
-]
-
 WHILE_RUNNING: Final = (
     "in a handler, or inside `async with app.running(subscribe=False):`, which connects and starts no handler"
 )

@@ -13,8 +13,6 @@ from typing import Final
 
 from streamfw.util.functions import ATTRIBUTE
 
-__all__ = ["explain_task_method"]
-
 _METHODS: Final = frozenset(
     {
         "delay",

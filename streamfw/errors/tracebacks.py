@@ -18,8 +18,6 @@ from streamfw.util.printable import error_text, printable
 
 from .passwords import without_passwords
 
-__all__ = ["MOST_TRACEBACK", "place_of", "set_place", "summary_of", "traceback_of"]
-
 MOST_TRACEBACK: Final = 4096  # bytes
 _LINE: Final = 200  # characters of a place, or of a line of a traceback
 _RELATED: Final = 6  # errors in a traceback

@@ -17,15 +17,6 @@ from streamfw.util.functions import function_of, location_of, name_of
 
 from .tracebacks import set_place
 
-__all__ = [
-    "ACCEPTED",
-    "blame_for_missing_await",
-    "missing_await",
-    "refuse_coroutines",
-    "unstarted_in",
-    "warn_of_unused_work",
-]
-
 logger = logging.getLogger("streamfw.handler")
 ACCEPTED: Final[set[type]] = set()
 """The types of values that need no further check. Looking for ``__await__`` costs as much as a worker's step."""

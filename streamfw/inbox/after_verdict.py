@@ -14,8 +14,6 @@ from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import CURRENT_STEPS
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["Succeeded", "after_verdict", "call_noting_successes", "open_verdict", "with_steps_after_verdict"]
-
 Succeeded: TypeAlias = Callable[[Message], bool]
 _Step: TypeAlias = Callable[[Succeeded], Awaitable[object]]
 

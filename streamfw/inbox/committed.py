@@ -26,8 +26,6 @@ from .modes.base import Mode
 from .publishes import consumer_of_stamps, send_of
 from .state import InboxState
 
-__all__ = ["unless_marked", "unless_stamped"]
-
 logger = logging.getLogger("streamfw")
 _Evidence: TypeAlias = tuple[str, str | None]
 """A mark that proves the commit, unless the second mark exists too."""

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["FirstNames"]
-
 _MOST: Final = 1000  # a routing key may contain an id
 
 

@@ -15,8 +15,6 @@ from .identity import Scope
 from .names import name_finder, reads_several_names
 from .state import InboxState
 
-__all__ = ["SEVERAL_NAMES", "Identifier", "message_id"]
-
 logger = logging.getLogger("streamfw")
 _NO_ID: Final = (
     "%s: a message has no id, so the inbox handles it and others like it every time: let the publisher set a message "

@@ -24,8 +24,6 @@ from streamfw.contracts.store.marks import MarkId
 from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
 from streamfw.message.delivery import Delivery
 
-__all__ = ["Scope", "failure_mark"]
-
 
 class Scope:
     """The marks of one app for the messages of one of its brokers. They are kept for `keep` seconds."""

@@ -47,8 +47,6 @@ from .modes.transactional import TransactionalMode
 from .names import reads_several_names
 from .state import InboxState
 
-__all__ = ["Inbox", "InboxMode", "inbox_warnings", "transactional_inboxes"]
-
 logger = logging.getLogger("streamfw")
 InboxMode: TypeAlias = Literal["transactional", "done", "claim"]
 _PRUNE: Final = 5.0  # seconds between two removals of old marks

@@ -19,8 +19,6 @@ from streamfw.unit_of_work import current_unit
 
 from .after_verdict import Succeeded, open_verdict
 
-__all__ = ["IdLock", "IdLocks", "is_set_within"]
-
 
 class _Admission(msgspec.Struct):
     """The last call for a message. `stands` is false if a rollback to a savepoint has undone it, with its mark."""

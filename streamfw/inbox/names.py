@@ -12,8 +12,6 @@ from typing import TypeAlias
 from streamfw.broker import Routed, Subscription
 from streamfw.message import ORIGIN, Message
 
-__all__ = ["name_finder", "reads_several_names"]
-
 Names: TypeAlias = tuple[str | None, str | None]
 """The name of a message, and the one under which it has returned from a detour. Without a detour, they are equal. None
 stands for the only name of a subscription."""

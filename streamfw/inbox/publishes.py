@@ -39,8 +39,6 @@ from streamfw.outcome import ACK, Retry
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["PublishMarks", "Send", "consumer_of_stamps", "new_stamp", "once_per_publish", "send_of"]
-
 logger = logging.getLogger("streamfw")
 _KEEP: Final = 7 * 24 * 3600.0  # seconds, as in an inbox; a relay that was killed may be away for days
 _AWAY: Final = 1.0  # seconds until a message is tried again whose mark met an outage or a lock

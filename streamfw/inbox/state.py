@@ -14,8 +14,6 @@ from streamfw.errors import BrokerError, BrokerRefused
 
 from .locks import IdLocks
 
-__all__ = ["InboxState"]
-
 T = TypeVar("T")
 
 

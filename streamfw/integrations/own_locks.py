@@ -11,8 +11,6 @@ from streamfw.brokerkit.store.caller_unit import CallerUnit
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.errors import Unsupported
 
-__all__ = ["locking_connection", "sqlite_transactions"]
-
 
 def sqlite_transactions() -> list[object]:
     """Return this thread's connections of Django that are in a sound ``atomic()`` on SQLite."""

@@ -18,7 +18,6 @@ from .own_locks import locking_connection, sqlite_transactions
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-__all__ = ["SyncJobs"]
 
 P = ParamSpec("P")
 T = TypeVar("T")

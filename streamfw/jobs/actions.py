@@ -24,16 +24,6 @@ from .letters import look_up
 from .recorder import ROUND
 from .requeues import reopening
 
-__all__ = [
-    "can_cancel",
-    "can_retry",
-    "cancel_jobs",
-    "is_letter_of",
-    "read_jobs",
-    "requeue_jobs",
-    "retry_jobs_now",
-]
-
 MOST_LETTERS: Final = 50_000  # that are searched on a broker without a lookup by id
 _NO_LETTER: Final = "its dead letter is not there; it may have been requeued or purged"
 

@@ -10,8 +10,6 @@ import asyncio
 import time
 from typing import Final
 
-__all__ = ["StoreClock"]
-
 _AGREE: Final = 0.05  # seconds by which two clocks may differ and count as the same
 
 

@@ -29,7 +29,6 @@ from .keeper import Keeper
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-__all__ = ["Jobs"]
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -18,8 +18,6 @@ from streamfw.util.task_names import HEAD, index_key, index_keys, is_task_queue,
 
 from .keys import job_key
 
-__all__ = ["FIRST", "STATES", "Filter", "filter_of", "task_names", "tasks_of"]
-
 STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 FIRST: Final[Position] = 8 * 10**15, ""  # later than any record, and exact as a float
 _SAMPLE: Final = 50  # jobs that show whether a store has tasks

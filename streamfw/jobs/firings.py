@@ -14,8 +14,6 @@ from .keeper import Keeper
 from .keys import key_of
 from .kinds import JobRecord
 
-__all__ = ["keeper_of_firings", "record_firing"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -27,22 +27,6 @@ from streamfw.errors.in_full import class_path, full_traceback, shortened
 from .job import Job, JobFailed
 from .kinds import JobRecord, Report
 
-__all__ = [
-    "CURRENT",
-    "NO_RUNS",
-    "Details",
-    "Failure",
-    "Run",
-    "WorkerLost",
-    "Wrapped",
-    "begun",
-    "current_details",
-    "encoded",
-    "failed",
-    "runs_of",
-    "was_lost",
-]
-
 NO_RUNS: Final = b"[]"  # the first history of a record, which also tells that its input is stored
 MOST_RUNS: Final = 1000
 MOST_BYTES: Final = 512 * 1024  # of the column

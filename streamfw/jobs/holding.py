@@ -21,8 +21,6 @@ from .keys import THEN, key_of
 from .kinds import FINALS, JobRecord, SetRecord
 from .sending import WAIT
 
-__all__ = ["release_ended", "release_purged", "release_removed"]
-
 _ROWS: Final = 100  # of one read, which has results
 
 

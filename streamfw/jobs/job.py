@@ -9,8 +9,6 @@ import msgspec
 from streamfw.contracts.store.jobs import JobState
 from streamfw.errors import StreamError
 
-__all__ = ["Finished", "Job", "JobFailed", "UnknownJob"]
-
 T = TypeVar("T")
 
 

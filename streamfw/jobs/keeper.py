@@ -39,8 +39,6 @@ from .progress import Progress
 from .sending import Sender, in_groups
 from .sets import Sets
 
-__all__ = ["Attempt", "Keeper"]
-
 logger = logging.getLogger("streamfw")
 TICK: Final = 0.25  # seconds
 _SWEEP: Final = 3.0  # seconds between two looks for old records, and for sets that a killed process has completed

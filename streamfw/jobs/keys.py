@@ -6,19 +6,6 @@ import hashlib
 import re
 from typing import Final, TypeGuard
 
-__all__ = [
-    "THEN",
-    "claim_key",
-    "digest",
-    "is_digest",
-    "is_id",
-    "job_key",
-    "key_of",
-    "run_key",
-    "sets_tag",
-    "unique_tag",
-]
-
 THEN: Final = ".then"  # follows the id of a set in that of its final message
 
 

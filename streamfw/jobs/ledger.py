@@ -26,7 +26,6 @@ from .kinds import NOT_STORED, JobRecord, Report, SetRecord, jobs_and_sets
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-__all__ = ["LEASE", "Ledger", "job_of"]
 
 R = TypeVar("R")
 LEASE: Final = 10.0  # seconds after which a running handler that was not reported again counts as stopped

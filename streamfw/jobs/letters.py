@@ -11,8 +11,6 @@ from streamfw.observe.messages import all_of
 
 from .keys import key_of
 
-__all__ = ["Found", "look_up"]
-
 _MOST_IDS: Final = 500  # of one statement
 
 

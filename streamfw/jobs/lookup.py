@@ -25,8 +25,6 @@ from .job import Job, JobFailed, UnknownJob
 from .kinds import JobRecord
 from .ledger import Ledger
 
-__all__ = ["NO_RECORD", "Found", "duration_of", "look_up", "look_up_run", "news_of", "store_of"]
-
 NO_RECORD: Final = "It was not published to a name of Jobs(..), is not committed yet, or is older than keep=."
 _LISTED: Final = 100
 _URGENCY: Final = {"dead": 0, "dropped": 0, "expired": 0, "retrying": 1, "waiting": 2, "cancelled": 3, "done": 4}

@@ -13,8 +13,6 @@ from streamfw.outbox.waiting import Waiting
 from streamfw.vocabulary.middleware import NextPublish
 from streamfw.vocabulary.publish_options import PublishOptions
 
-__all__ = ["JobPath"]
-
 
 class JobPath(Protocol):
     """The way on which the messages of jobs reach one broker. The engine's `PublishPath` implements it."""

@@ -8,8 +8,6 @@ from typing import Final
 from streamfw.codec import JsonCodec
 from streamfw.util import handler_process
 
-__all__ = ["PROGRESS", "Progress"]
-
 MOST_BYTES: Final = 4096
 
 

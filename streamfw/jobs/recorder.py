@@ -61,8 +61,6 @@ from .keys import key_of, run_key
 from .kinds import GONE, LETTER, NOT_STORED, JobRecord, Report
 from .progress import PROGRESS, Progress
 
-__all__ = ["JobRecorder", "job_name"]
-
 logger = logging.getLogger("streamfw")
 ROUND: Final = "streamfw-job-round"
 MOST_BYTES: Final = 1024 * 1024  # of a result

@@ -21,8 +21,6 @@ from streamfw.outcome import DeadLetter
 
 from .kinds import GONE, JobRecord
 
-__all__ = ["PROMPT", "end_noted", "ended", "note_removal"]
-
 PROMPT: Final = 1.0
 _TAG: Final = " removed"
 _KEEP: Final = 86400.0  # seconds

@@ -20,8 +20,6 @@ from .letters import look_up
 from .recorder import ROUND
 from .sending import WAIT
 
-__all__ = ["reopen", "reopening"]
-
 logger = logging.getLogger("streamfw")
 _MOST: Final = 10_000  # letters that are read; the jobs of later ones stay dead until they begin
 _ROWS: Final = 100  # of one read, which has histories

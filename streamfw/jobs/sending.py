@@ -34,8 +34,6 @@ from .ledger import Ledger
 from .path import JobPath
 from .removals import PROMPT, end_noted
 
-__all__ = ["WAIT", "Sender", "add_all", "cancel_discarded", "in_groups"]
-
 logger = logging.getLogger("streamfw")
 # The record of an unfinished job stays this many seconds longer than `keep`, because its message may still come.
 WAIT: Final = 30 * 86400.0

@@ -40,8 +40,6 @@ from .kinds import FINALS, SetKey, SetRecord
 from .path import JobPath
 from .sending import Sender, add_all
 
-__all__ = ["Sets"]
-
 logger = logging.getLogger("streamfw")
 _UNRECORDED: Final = (
     "publish_all(then=%r): its subscriber keeps no records, so the set never ends, and its records stay for 30 days "

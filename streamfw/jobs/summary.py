@@ -27,8 +27,6 @@ from .keys import job_key, run_key
 from .kinds import JobRecord, Report
 from .ledger import job_of
 
-__all__ = ["Count", "count_jobs", "input_starts"]
-
 BUDGET: Final = 500  # entries that are counted; half as many for one name, which has only a part of the jobs
 START: Final = 160  # bytes of an input in a list
 

@@ -62,8 +62,6 @@ from .store import Queue, Store, Stored, as_messages
 from .tracked import MemoryTrackedMessages
 from .transaction import MemoryTransaction
 
-__all__ = ["MemoryBroker"]
-
 _stores: WeakValueDictionary[str, Store] = WeakValueDictionary()
 _ONE_PROCESS = Exemption(
     ("processes share", "free process"),

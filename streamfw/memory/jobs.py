@@ -16,8 +16,6 @@ from streamfw.contracts.store.jobs import OPEN, JobState, Position, Record, Reco
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.util.task_names import index_key, is_task_queue
 
-__all__ = ["JobTable", "MemoryRecords"]
-
 _Filter: TypeAlias = tuple[str | None, JobState | None]
 
 

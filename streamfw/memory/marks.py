@@ -13,8 +13,6 @@ from streamfw.errors import BrokerRefused
 
 from .store import Store
 
-__all__ = ["Mark", "MemoryMarks"]
-
 
 class Mark(msgspec.Struct):
     """When it was made, and for a claim its owner and end, by the store's clock."""

@@ -13,8 +13,6 @@ from streamfw.errors import PublishError, Unsupported
 from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
 
-__all__ = ["OfSession"]
-
 T = TypeVar("T")
 _DRIVERS = Drivers(None, lambda driver: True, "", "")
 

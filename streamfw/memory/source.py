@@ -13,8 +13,6 @@ from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Retry
 
 from .store import Queue, Store, Stored
 
-__all__ = ["MemoryDelivery", "MemorySource"]
-
 
 class MemoryDelivery(Delivery, gc=False, kw_only=True):
     """`tag` identifies this delivery. The next delivery of the same message has another one."""

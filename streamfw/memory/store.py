@@ -52,8 +52,6 @@ from streamfw.util.clock import wall_time
 
 from .jobs import JobTable
 
-__all__ = ["Queue", "Store", "Stored", "as_messages", "clock"]
-
 clock = time.monotonic
 """Measures delays, in seconds."""
 

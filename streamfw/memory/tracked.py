@@ -11,8 +11,6 @@ from streamfw.message import Message, Outgoing
 
 from .store import Store
 
-__all__ = ["MemoryTrackedMessages", "TrackedRow"]
-
 
 class TrackedRow(msgspec.Struct):
     """One message, when it was stored, and when it is due, by the store's clock."""

@@ -17,8 +17,6 @@ from streamfw.unit_of_work import refusals, too_late
 from .of_session import OfSession
 from .store import Store
 
-__all__ = ["MemoryTransaction"]
-
 
 class _Change(NamedTuple):
     """A new delay for a waiting message, or its cancellation if `delay` is None."""

@@ -29,18 +29,6 @@ from .left_behind import (
 )
 from .outbox_queues import name_of, outbox_wait
 
-__all__ = [
-    "Depth",
-    "Place",
-    "keeps_topics",
-    "mark_repeated",
-    "missing_data",
-    "read_depths",
-    "read_left_behind",
-    "reader_of",
-    "require_data",
-]
-
 _STORE_PATIENCE: Final = 10.0  # seconds
 _NameAndGroup: TypeAlias = tuple[str, str]
 

@@ -16,24 +16,6 @@ from streamfw.contracts.administration import LogStatus, QueueStatus, RetryingMe
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted, size
 
-__all__ = [
-    "SILENT_READER",
-    "STATES",
-    "WITHHELD",
-    "Diagnosis",
-    "State",
-    "WaitingRetry",
-    "gravest",
-    "is_in_transition",
-    "is_unread",
-    "log_backlog",
-    "of_group",
-    "of_outbox_in_outage",
-    "of_queue",
-    "of_replicas",
-    "of_retries",
-]
-
 State: TypeAlias = Literal[
     "away",
     "blocked",

@@ -14,8 +14,6 @@ from streamfw.contracts.broadcasts import seen_from
 
 from .promises import standing_of
 
-__all__ = ["USUAL", "differences"]
-
 USUAL: Final = {
     "setup": "none",
     "names": "any text",

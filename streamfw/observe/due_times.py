@@ -11,8 +11,6 @@ from streamfw.errors import ArgumentError
 from streamfw.message import DUE, Headers, Message
 from streamfw.message.delivery import Delivery
 
-__all__ = ["earliest_due"]
-
 _DECODED: Final = 1000  # messages whose headers one call decodes at most
 
 

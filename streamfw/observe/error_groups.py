@@ -11,8 +11,6 @@ from streamfw.message import ERROR_PLACE, ERROR_TYPE, FIRST_FAILURE, LETTER_HAND
 
 from .messages import error_of, origin_of, text_of
 
-__all__ = ["ErrorGroup", "by_error", "digest"]
-
 # Quoted values, UUIDs, hashes and numbers, which would give each letter its own group.
 _VARYING: Final = re.compile(
     r"""(?<!\w)'[^']*'|"[^"]*"|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b(?=[a-f]*\d)[0-9a-f]{8,}\b|\d+"""

@@ -19,8 +19,6 @@ from .diagnosis import SILENT_READER, Diagnosis, State, is_unread, log_backlog
 from .left_behind import Command, advice_for, plain_command
 from .outbox_queues import RELAY, outbox_wait
 
-__all__ = ["LATE", "WORDS", "Finding", "finding_of", "of_silent_process", "sentence", "why_behind", "without_group"]
-
 LATE: Final = 60.0
 """Seconds that a message may wait until its queue is behind."""
 WORDS: Final[Mapping[State, str]] = {

@@ -24,8 +24,6 @@ from .due_times import earliest_due
 from .http.activity import SubscriberActivity
 from .outbox_queues import outbox_wait
 
-__all__ = ["BehindKeys", "ListsClaims", "read_behind_keys", "with_unstarted"]
-
 _CLAIMS: Final = 1000  # that are read of one group
 
 

@@ -23,8 +23,6 @@ from streamfw.util import handler_process
 from streamfw.util.printable import one_line
 from streamfw.util.task_names import task_in
 
-__all__ = ["ORIGIN", "label_records"]
-
 ORIGIN: Final = "_streamfw_origin"
 """The field with the text that `TextFormatter` shows. The other fields may have the user's values, of ``extra=``."""
 _MOST_IDS: Final = 5  # of a batch

@@ -23,18 +23,6 @@ from .diagnosis import is_unread
 from .outbox_queues import outbox_wait
 from .promises import REPLAYS, standing_of
 
-__all__ = [
-    "Command",
-    "advice_for",
-    "at_former_names",
-    "has_lost_its_subscriber",
-    "is_left_behind",
-    "names_at_risk",
-    "of_other_groups",
-    "plain_command",
-    "unnamed_subscriptions",
-]
-
 Command = Callable[..., str]
 """Returns the command line ``streamfw`` with these words."""
 TAKEN_WITHIN: Final = 2.0

@@ -23,24 +23,6 @@ from streamfw.util.json_text import indented
 from streamfw.util.printable import printable
 from streamfw.util.task_names import task_in
 
-__all__ = [
-    "OF_LETTERS",
-    "SHOWN",
-    "all_of",
-    "body_of",
-    "body_text",
-    "error_of",
-    "fields_of",
-    "group_of",
-    "is_dead_letter",
-    "matching",
-    "origin_of",
-    "start_text",
-    "task_of",
-    "text_of",
-    "time_of",
-]
-
 OF_LETTERS = (ERROR, ERROR_TYPE, ERROR_PLACE, TRACEBACK, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT, LETTER_TO)
 SHOWN = 100_000  # characters of a body on a page
 

@@ -11,8 +11,6 @@ from typing import Final, NamedTuple
 
 from streamfw.message import Message
 
-__all__ = ["NAME_HEADER", "RELAY", "OutboxWait", "name_of", "outbox_wait"]
-
 NAME_HEADER: Final = "streamfw-outbox-name"
 RELAY: Final = "relay"
 """The usual group of these queues."""

@@ -22,8 +22,6 @@ from .diagnosis import SILENT_READER, Diagnosis
 from .findings import Finding, of_silent_process
 from .http.reports import Report
 
-__all__ = ["Listed", "Processes", "Row", "joined", "read_listed", "silences"]
-
 SILENT = 20.0  # seconds after which a report no longer tells the state
 _OUTLIVES: Final = 10.0  # seconds that a killed process may have run after its last report
 _PASSWORD: Final = re.compile(rb'(://[^\s:/@"\\]*:)[^\s"]+@')

@@ -16,8 +16,6 @@ from .findings import Finding, sentence
 from .http.activity import SubscriberActivity
 from .http.reports import Report
 
-__all__ = ["Replicas"]
-
 
 class _Replica(NamedTuple):
     process: str

@@ -6,8 +6,6 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-__all__ = ["count_attempt", "task_counts"]
-
 _lock: Final = threading.Lock()
 _counts: Final[dict[tuple[str, bool], tuple[int, float]]] = {}
 

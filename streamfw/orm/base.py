@@ -20,8 +20,6 @@ from streamfw.vocabulary.middleware import Call
 
 from .escapes import Warnings
 
-__all__ = ["SESSION", "Orm", "beside_memory", "is_lost", "on_loan", "watch_orms"]
-
 SESSION: Final = object()
 """Stands for the session among the arguments of a handler, until `Loan.call` has made it."""
 

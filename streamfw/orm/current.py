@@ -16,8 +16,6 @@ from streamfw.errors import BrokerRefused, StreamError
 from streamfw.unit_of_work import CURRENT_STEPS, current_unit
 from streamfw.util.addresses import same_broker
 
-__all__ = ["OfHandler", "current_connection", "current_transaction", "is_part_of"]
-
 
 class OfHandler(NamedTuple):
     """The transaction of the running handler, and the connection or session through which another app joins it."""

@@ -26,8 +26,6 @@ from streamfw.outcome.asking import as_success, reason_to_undo
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import context_after_commit
 
-__all__ = ["AtomicLoan", "hooks_keep_context"]
-
 
 class AtomicLoan(Loan):
     """An ``atomic()`` block on `connection`. `give_back` receives the connection after the block has ended."""

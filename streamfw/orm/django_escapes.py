@@ -16,8 +16,6 @@ from streamfw.util.user_code import user_place
 from .current import is_part_of
 from .escapes import OpenTransaction, Warnings, django_remedy, is_write, warn_in_handler, warn_once
 
-__all__ = ["watch_connections"]
-
 _NOT_APART = (
     "Django's connection stays in the handler's atomic() inside outside_transaction(), so this write is undone if the "
     "handler fails: write through a second alias of the database"

@@ -17,8 +17,6 @@ from streamfw.brokerkit.store.host import Host
 
 from .django_atomic import AtomicLoan, hooks_keep_context
 
-__all__ = ["SavepointLoan", "hooks_afterwards"]
-
 log = logging.getLogger("streamfw")
 Hook: TypeAlias = tuple[set[str], Callable[[], object], bool]  # its savepoints, itself, and whether it is robust
 

@@ -7,8 +7,6 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-__all__ = ["NAMED_LOCKS", "Effect", "Statement", "parsed"]
-
 
 class Effect(IntEnum):
     """What a statement leaves in its transaction. `STATE` is a setting or a cursor. An `UNKNOWN` one may write."""

@@ -25,20 +25,6 @@ from streamfw.util.user_code import WAITING_CALLER, user_place
 from .current import OfHandler, is_part_of
 from .effects import Effect, parsed
 
-__all__ = [
-    "UNJOINED",
-    "OpenTransaction",
-    "Warnings",
-    "blocking_caller",
-    "django_remedy",
-    "is_write",
-    "may_escape",
-    "note_effect",
-    "note_using",
-    "warn_in_handler",
-    "warn_once",
-]
-
 T = TypeVar("T")
 logger = logging.getLogger("streamfw")
 UNJOINED: Final = (

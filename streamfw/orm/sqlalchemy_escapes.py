@@ -31,8 +31,6 @@ from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION, surrounding_un
 from .effects import Effect, parsed
 from .escapes import UNJOINED, OpenTransaction, Warnings, is_write, warn_in_handler
 
-__all__ = ["refuse_locked_writes", "watch_engines"]
-
 logger = logging.getLogger("streamfw")
 _ONE_WRITER: Final = (
     "SQLite has one write lock, and the handler's transaction holds it, so nothing can commit apart meanwhile: write "

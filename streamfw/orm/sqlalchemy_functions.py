@@ -9,8 +9,6 @@ from sqlalchemy import Connection, Dialect
 
 from .effects import Effect, Statement
 
-__all__ = ["effect_on", "forget_functions", "writers_in"]
-
 # Postgres lets only volatile functions write. Of those in C, such as random(), hardly any does.
 _POSTGRES: Final = """select lower(p.proname) from pg_catalog.pg_proc p
 join pg_catalog.pg_language l on l.oid = p.prolang where lower(p.proname) in ({}) and p.provolatile = 'v'

@@ -32,7 +32,6 @@ from .sqlalchemy_waits import report_waits_of
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
 
-__all__ = ["Maker", "SessionLoan", "binds_in"]
 
 Maker: TypeAlias = "async_sessionmaker[Any] | sessionmaker[Any]"
 

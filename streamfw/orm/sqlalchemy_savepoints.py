@@ -15,8 +15,6 @@ from streamfw.brokerkit.store.host import in_handler_thread
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
 
-__all__ = ["begin_on_sqlite", "follow", "lock_on_sqlite", "take_savepoint"]
-
 Run: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 

@@ -10,8 +10,6 @@ from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
 from streamfw.brokerkit.store.orm_waits import as_round_trip, report_wait
 
-__all__ = ["report_waits_of"]
-
 
 def report_waits_of(engine: Engine) -> None:
     """May be called again. No event precedes the ping of ``pool_pre_ping``, so the dialect's methods are wrapped."""

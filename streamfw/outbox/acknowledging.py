@@ -23,8 +23,6 @@ from streamfw.vocabulary.middleware import Next
 
 from .finished import Finished
 
-__all__ = ["Acknowledger", "receipt_of"]
-
 logger = logging.getLogger("streamfw")
 _GROUP: Final = 1000  # messages that are removed together
 _MOST: Final = 100_000  # messages that wait for their removal; others come again when the store is back

@@ -28,8 +28,6 @@ from streamfw.util.addresses import parts_of, same_broker
 
 from .ownership import Origin, serves
 
-__all__ = ["Addresses"]
-
 logger = logging.getLogger("streamfw")
 FRESH = 3.0  # seconds for which the table is not read again
 _ADVICE: Final = "%s. Until then, this app may miss unique and delayed messages that were stored with another URL"

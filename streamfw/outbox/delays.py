@@ -22,8 +22,6 @@ from streamfw.message import Message, Outgoing
 
 from .outbox import Forward, published_at
 
-__all__ = ["Delays"]
-
 _PROMPT: Final = 0.25  # seconds of waiting that leave a delay as it was given
 _LEAD: Final = 2.0  # seconds by which a broker may end a delay late
 _LEAST: Final = 0.001  # without any delay, a message passes those that are due and still wait among the delayed ones

@@ -9,8 +9,6 @@ import msgspec
 
 from streamfw.outcome import Outcome, Retry
 
-__all__ = ["HERE", "Fate", "Move", "outcomes_after_failure", "outcomes_after_success"]
-
 
 class Pending(msgspec.Struct, frozen=True, gc=False):
     """A step that the relay has to take before it may acknowledge a row."""

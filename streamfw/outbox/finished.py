@@ -21,8 +21,6 @@ from streamfw.contracts.store.marks import Marks
 from streamfw.errors import BrokerError
 from streamfw.inbox.publishes import PublishMarks, Send
 
-__all__ = ["Finished"]
-
 _KEEP: Final = 24 * 3600.0  # seconds; a copy is never far behind the message that has finished
 
 

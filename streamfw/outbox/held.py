@@ -50,8 +50,6 @@ from .held_names import HeldName, is_of_name
 from .outbox import Outbox, origin_of
 from .sharing import LEFT, Sharing
 
-__all__ = ["Answer", "Held"]
-
 GRACE = 6.0  # seconds for which the left rows of a name hold back all names
 _TURN: Final = 30.0  # seconds until the turn of a killed process ends
 _SOON: Final = 0.05  # seconds

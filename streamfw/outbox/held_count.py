@@ -13,8 +13,6 @@ from typing import Final
 
 from streamfw.contracts.store.relays import HeldRows
 
-__all__ = ["HeldCount"]
-
 _PER_CHANGE: Final = 10  # rows that may be read for each new row
 _PER_SECOND: Final = 500  # rows that may be read while others remove rows
 _OLDEST: Final = 600.0  # seconds for which a count is trusted

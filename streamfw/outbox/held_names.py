@@ -20,8 +20,6 @@ from streamfw.outcome import Backoff
 
 from .ownership import Origin
 
-__all__ = ["HeldName", "Refusal", "is_full", "is_left", "is_of_name"]
-
 SEARCH_AFTER = 30.0  # seconds of refusals until other keys are tried too
 _SEARCH_EVERY: Final = 3.0  # seconds, at least
 

@@ -11,8 +11,6 @@ from streamfw.errors import BrokerError
 from .outbox import queue_of
 from .sharing import Sharing
 
-__all__ = ["Leftovers"]
-
 LOOK_EVERY = 15.0  # seconds
 
 

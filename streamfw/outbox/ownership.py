@@ -26,8 +26,6 @@ from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import ConfigError
 from streamfw.util.addresses import same_broker
 
-__all__ = ["UNNAMED", "Origin", "alias_mistakes", "digest", "left_from", "owners_of", "serves", "spelt", "target_of"]
-
 UNNAMED: Final = "default"
 
 

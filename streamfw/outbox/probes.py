@@ -10,8 +10,6 @@ from streamfw.message import Message, Outgoing
 
 from .held_names import is_full
 
-__all__ = ["Probes"]
-
 _Rows = Sequence[Message | Outgoing]
 _Answers = Sequence[PublishError | None]
 

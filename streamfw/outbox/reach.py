@@ -32,8 +32,6 @@ from streamfw.message import Outgoing
 
 from .sharing import Sharing
 
-__all__ = ["Reach", "Subscribers", "is_outage"]
-
 logger = logging.getLogger("streamfw")
 _BEAT: Final = 2  # the token; those of real turns are odd
 _ASKING: Final = 4  # a token that only finds out whether there is a beat

@@ -11,8 +11,6 @@ from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import PublishError
 from streamfw.message import Message, Outgoing
 
-__all__ = ["Refusals"]
-
 PATIENCE = 5.0  # seconds without an accepted message until waiting ones are unhealthy
 _SAMPLE: Final = 1000  # refused messages that are followed
 _SLOW: Final = 40.0  # seconds that a failing publish may take

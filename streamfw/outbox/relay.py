@@ -39,8 +39,6 @@ from .reach import Reach, Subscribers, is_outage
 from .refusals import Refusals
 from .sharing import GROUP, Look, Sharing, is_double, queue_to
 
-__all__ = ["Relay"]
-
 logger = logging.getLogger("streamfw")
 LOOK_EVERY = 3.0  # seconds between two looks for rows without a relay
 Outcomes = list[Outcome | None]

@@ -39,8 +39,6 @@ from .fates import HERE, Fate, Move
 from .outbox import SORTED, aged, name_of, origin_of
 from .ownership import Origin, digest, left_from, owners_of, serves
 
-__all__ = ["GROUP", "LEFT", "Look", "Sharing", "is_double", "queue_to"]
-
 GROUP: Final = "relay"  # of the queues of targets
 LEFT: Final = ".left"
 _ALIVE: Final = 15.0  # seconds

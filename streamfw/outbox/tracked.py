@@ -54,8 +54,6 @@ from .ownership import UNNAMED, Origin, alias_mistakes, serves, spelt, target_of
 from .probes import Probes
 from .refusals import Refusals
 
-__all__ = ["Tracked"]
-
 logger = logging.getLogger("streamfw")
 _GROUP: Final = 1000  # messages that are sent together
 _MOST: Final = 10_000  # messages in memory for one broker; others are sent when they are due

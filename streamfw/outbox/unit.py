@@ -14,8 +14,6 @@ from .ownership import Origin
 from .store import Emitting
 from .waiting import Waiting
 
-__all__ = ["OutboxUnit"]
-
 
 class OutboxUnit(UnitOfWork):
     """Takes messages for `broker`, and stores them as rows of the outbox.

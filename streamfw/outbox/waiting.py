@@ -27,8 +27,6 @@ from .outbox import queue_of, row_of
 from .ownership import Origin, digest
 from .sharing import queue_to
 
-__all__ = ["Waiting", "without_prefix"]
-
 _PREFIX: Final = len(digest("")) + 1
 
 

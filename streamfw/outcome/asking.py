@@ -20,24 +20,6 @@ from streamfw.outcome import Ack, Alone
 from .deciding import Options, decide
 from .reading import MAY_SUCCEED, Answer, is_plain, read
 
-__all__ = [
-    "BATCH_CALL",
-    "BatchCall",
-    "answers_for",
-    "as_success",
-    "before_middleware",
-    "in_providers",
-    "keeps_writes",
-    "messages_of",
-    "note_called",
-    "note_undone",
-    "noting_batch",
-    "reason_to_undo",
-    "repeating_undone",
-    "said_successes",
-    "successes",
-]
-
 T = TypeVar("T")
 
 

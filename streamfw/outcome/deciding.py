@@ -49,8 +49,6 @@ from streamfw.util.printable import error_text
 
 from .reading import Answer
 
-__all__ = ["Ending", "Options", "Verdict", "decide", "in_key_order", "is_broker_trouble", "is_catch_all", "rule_for"]
-
 Rule: TypeAlias = tuple[type[BaseException], ErrorRule]
 
 

@@ -19,8 +19,6 @@ from streamfw.util.printable import one_line
 from .deciding import Ending, Options, Verdict, decide, rule_for
 from .reading import is_value, read
 
-__all__ = ["REMEMBERED", "CallOptions", "Policy", "Told"]
-
 logger = logging.getLogger("streamfw")
 REMEMBERED: Final = 10_000  # messages; a source may take back one that was to come again
 Told: TypeAlias = Callable[[Message, BaseException | None, Outcome, bool], None]

@@ -12,23 +12,6 @@ from streamfw.errors import PartialFailure
 from streamfw.errors.unawaited import ACCEPTED, refuse_coroutines
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome
 
-__all__ = [
-    "DELIBERATE",
-    "MAY_SUCCEED",
-    "SUCCESS",
-    "Answer",
-    "Uncalled",
-    "as_outcome",
-    "is_explicit",
-    "is_outcome",
-    "is_plain",
-    "is_value",
-    "names_elements",
-    "raised_for_whole_batch",
-    "read",
-    "returned_for_whole_batch",
-]
-
 MAY_SUCCEED: Final = (Ack, PartialFailure)
 """The exceptions with which a message can succeed. Any other one fails all messages of its call."""
 DELIBERATE: Final = (Outcome, PartialFailure)

@@ -14,8 +14,6 @@ from streamfw.memory.source import MemoryDelivery, MemorySource
 from streamfw.memory.store import Stored
 from streamfw.message import Headers, Outgoing
 
-__all__ = ["Arrival", "DeliveryWithFields", "SourceWithFields", "has_fields"]
-
 _SCHEMES: Final = ("kafka", "amqp", "memory")  # memory is the broker of an app whose URL comes only in production
 
 

@@ -20,8 +20,6 @@ from ._of_caller import in_test_case
 from ._records import Outbox, Publish, Watched
 from ._work import Expected
 
-__all__ = ["CallerPublishes"]
-
 logger = logging.getLogger("streamfw")
 
 

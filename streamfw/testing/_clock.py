@@ -24,8 +24,6 @@ from typing import Any
 from streamfw.errors import Unsupported
 from streamfw.util.clock import SHIFTS
 
-__all__ = ["SLACK", "VirtualClock", "real_time"]
-
 SLACK = 1e-6
 """Seconds by which a timer may be late, because sums of floats are inexact."""
 

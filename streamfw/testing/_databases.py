@@ -18,8 +18,6 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import ConfigError
 from streamfw.memory.broker import MemoryBroker
 
-__all__ = ["Named", "is_elsewhere", "named_brokers", "on_test_database"]
-
 logger = logging.getLogger("streamfw")
 
 # The options that would lead back to the real database.

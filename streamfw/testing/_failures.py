@@ -7,8 +7,6 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TypeVar, cast
 
-__all__ = ["Failures"]
-
 E = TypeVar("E", bound=BaseException)
 
 

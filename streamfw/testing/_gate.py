@@ -8,8 +8,6 @@ from contextlib import contextmanager, suppress
 
 from streamfw.broker import Delivery, Source
 
-__all__ = ["Gate"]
-
 
 class Gate:
     """Stands between sources and their pumps. Use it in the event loop."""

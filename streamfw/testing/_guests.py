@@ -24,8 +24,6 @@ from streamfw.util.locks import SetupLock
 
 from ._databases import Named, named_brokers
 
-__all__ = ["Host", "Place", "in_loop"]
-
 T = TypeVar("T")
 
 

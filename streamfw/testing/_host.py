@@ -26,8 +26,6 @@ from streamfw.contracts.store.sql import until_ended
 
 from ._libraries import as_worker_thread
 
-__all__ = ["ThreadOfTest", "until_made"]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 

@@ -28,8 +28,6 @@ from ._records import Watched
 from ._sandbox import sandbox
 from .app import TestApp
 
-__all__ = ["AnyTransactionFactory", "Hosted"]
-
 logger = logging.getLogger("streamfw")
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -8,8 +8,6 @@ from itertools import islice
 
 from streamfw.memory.jobs import JobTable
 
-__all__ = ["KeptRecords"]
-
 
 class KeptRecords:
     """The tables during one test, by database.

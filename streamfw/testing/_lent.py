@@ -26,8 +26,6 @@ from ._broker_fields import DeliveryWithFields, has_fields
 from ._databases import Named, named_brokers, on_test_database
 from ._memory import StandIn
 
-__all__ = ["NAMED", "StateGiven", "bind_state", "given_to", "lent", "not_in_memory"]
-
 StateGiven = Sequence[object] | Mapping[Any, object]
 
 # The attributes of an app that are replaced. By name, because they are not public.

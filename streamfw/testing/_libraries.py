@@ -12,8 +12,6 @@ from importlib.util import find_spec
 
 from streamfw.brokerkit.private import anyio, asgiref, django
 
-__all__ = ["as_worker_thread", "check_libraries", "thread_sensitive_calls_to", "transactions_as_in_a_worker"]
-
 
 def check_libraries() -> None:
     """Raise `BrokerRefused` if handlers would miss the transaction of Django's test. Otherwise warn of what is lost."""

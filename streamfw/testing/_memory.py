@@ -52,8 +52,6 @@ from ._savepoints import follow_savepoints
 from ._shared import JournalRows, MemoryJournal, MemoryLog
 from ._tables import MemoryRows
 
-__all__ = ["StandIn", "TransactionFactory"]
-
 TransactionFactory = Callable[[], AbstractAsyncContextManager[object]]
 logger = logging.getLogger("streamfw")
 

@@ -24,7 +24,6 @@ from ._records import Published, Received, Sent, Watched
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-__all__ = ["Observations"]
 
 T = TypeVar("T")
 Who: TypeAlias = "Callable[..., object] | Switch | str"

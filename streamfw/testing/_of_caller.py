@@ -27,8 +27,6 @@ from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
 from streamfw.util.waiting import run_in
 
-__all__ = ["OfCaller", "Uncommitted", "in_test_case"]
-
 
 class _Hook:
     """The commit hook of one publish. Its messages are sent once, whoever asks for it."""

@@ -29,8 +29,6 @@ from streamfw.vocabulary.middleware import Call
 
 from ._memory import StandInConnection
 
-__all__ = ["Entry", "Outbox", "Published", "Received", "Sent", "Watched"]
-
 T_co = TypeVar("T_co", covariant=True)
 Sent = tuple[str, Outgoing]  # the name of a broker, and a message that it has accepted
 Publish = Callable[..., Awaitable[Sequence[PublishError | None]]]

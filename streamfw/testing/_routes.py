@@ -10,8 +10,6 @@ from streamfw.broker import Route, Routed, Subscription
 from streamfw.errors import Unsupported
 from streamfw.message import Headers
 
-__all__ = ["Routes"]
-
 
 class Routes:
     """See `streamfw.broker.Routed`."""

@@ -40,8 +40,6 @@ from ._kept_records import KeptRecords
 from ._lent import NAMED, given_to
 from ._memory import StandIn
 
-__all__ = ["hosting", "sandbox"]
-
 logger = logging.getLogger("streamfw")
 _TO_MEMORY: Final = 'to keep the messages of tests in memory, set STREAMFW = {"in_tests": "memory"}'
 _LONGEST_BLOCK: Final = 10.0  # seconds

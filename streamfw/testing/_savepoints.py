@@ -12,8 +12,6 @@ from streamfw.brokerkit.private.others import without_proxy
 from streamfw.contracts.store.sql import Undo
 from streamfw.contracts.store.watch import StatementWatch
 
-__all__ = ["follow_savepoints"]
-
 
 async def follow_savepoints(
     connection: Any, watch: StatementWatch, stack: AsyncExitStack

@@ -11,8 +11,6 @@ from streamfw.message import Message
 
 from ._records import Watched
 
-__all__ = ["rows_left"]
-
 
 async def rows_left(app: App, watched: Sequence[Watched], later: Collection[tuple[Watched, str]]) -> list[str]:
     """Describe the rows that subscribers could handle now. `later`: the ids of retries whose time has not

@@ -17,8 +17,6 @@ from streamfw.codec.frozen_time import encode_date
 from streamfw.codec.row_types import ANY
 from streamfw.message import Outgoing
 
-__all__ = ["MemoryRows"]
-
 _encode = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_date).encode
 
 

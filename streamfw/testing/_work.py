@@ -34,8 +34,6 @@ from ._clock import VirtualClock, real_time
 from ._records import Outbox, Sent, Watched, deliveries_of
 from ._routes import Routes
 
-__all__ = ["Expected", "NotSettled", "Work"]
-
 CALM = 10  # turns of the loop without work, for tasks that handlers have started
 EAGER = 200  # turns before a short real pause
 NAP = 0.0005  # seconds

@@ -38,8 +38,6 @@ from ._sandbox import hosting
 from ._table_work import rows_left
 from ._work import Expected, NotSettled, Work
 
-__all__ = ["TestApp"]
-
 E = TypeVar("E", bound=BaseException)
 DRAIN = 1.0  # seconds that handlers may take to end after the test
 ASK_AGAIN = 0.02  # seconds between two looks at a real table

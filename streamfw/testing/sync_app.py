@@ -33,8 +33,6 @@ from ._libraries import check_libraries, thread_sensitive_calls_to
 from ._observations import Observations
 from ._records import Sent
 
-__all__ = ["SyncTestApp"]
-
 E = TypeVar("E", bound=BaseException)
 T = TypeVar("T")
 _NEED_HANDLERS: Final = frozenset(one.__code__ for one in (App.request, Publisher.request, Jobs.result))

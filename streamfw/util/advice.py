@@ -7,8 +7,6 @@ from enum import Enum
 from os import PathLike
 from typing import Final
 
-__all__ = ["FOR_TIME_ZONES", "as_attempts", "as_key", "as_seconds", "as_text", "as_url", "no_seconds"]
-
 FOR_TIME_ZONES: Final = dict.fromkeys(
     ("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'
 )

@@ -16,8 +16,6 @@ from typing import TYPE_CHECKING, Self
 if TYPE_CHECKING:
     from anyio import CancelScope
 
-__all__ = ["Shield"]
-
 
 class Shield:
     """A context for one task. While it is up, the scopes around it cancel nothing."""

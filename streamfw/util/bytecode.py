@@ -17,8 +17,6 @@ from streamfw.util.signatures import signature_of
 
 from .functions import function_of
 
-__all__ = ["drops_results", "may_not_await_second_argument", "may_return_a_value", "returns_only_none", "span_of"]
-
 _CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _LOADS: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python have variants with longer names.

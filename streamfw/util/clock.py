@@ -6,8 +6,6 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["SHIFTS", "wall_time"]
-
 SHIFTS: Final[list[Callable[[], float]]] = []
 """For each virtual clock in use, a function that returns the seconds by which it was moved."""
 

@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable, Generator
 from contextvars import Context
 from typing import Any
 
-__all__ = ["apart"]
-
 
 @types.coroutine
 def apart(call: Callable[[Any], Awaitable[Any]], argument: Any, context: Context) -> Generator[Any, Any, Any]:

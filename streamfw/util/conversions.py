@@ -11,20 +11,6 @@ from uuid import UUID
 
 import msgspec
 
-__all__ = [
-    "app_name_text",
-    "exact_text",
-    "id_text",
-    "is_misformatted",
-    "member_value",
-    "name_text",
-    "path_text",
-    "seconds_of",
-    "secret_text",
-    "set_values",
-    "url_text",
-]
-
 T = TypeVar("T")
 
 

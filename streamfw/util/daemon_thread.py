@@ -8,8 +8,6 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import TypeVar
 
-__all__ = ["in_daemon_thread"]
-
 T = TypeVar("T")
 
 

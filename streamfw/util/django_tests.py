@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 from pathlib import PurePath
 
-__all__ = ["PytestDjango", "tests_are_started"]
-
 
 class PytestDjango:
     """Our pytest plugin sets `loaded`, because pytest-django sets up its environment only after the collection."""

@@ -6,8 +6,6 @@ import sys
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-__all__ = ["zone_other_than_utc"]
-
 
 def zone_other_than_utc() -> str | None:
     """Return ``settings.TIME_ZONE`` if this process has a Django project whose clocks differ from UTC."""

@@ -13,8 +13,6 @@ import threading
 from collections.abc import Iterable
 from functools import cache
 
-__all__ = ["reset_in_forks"]
-
 _numbers: set[signal.Signals] = set()
 _forking = threading.local()
 

@@ -9,8 +9,6 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-__all__ = ["HANDLERS", "IN_CHILD", "PARENT", "WORK"]
-
 IN_CHILD = False
 """True in a child process. A child imports the app's modules, but must not run the app."""
 HANDLERS: list[object] = []

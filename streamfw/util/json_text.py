@@ -8,8 +8,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ["indented"]
-
 _SHALLOW: Final = 8  # levels that are indented at any size
 _BUDGET: Final = 4_000_000  # levels times bytes, for deeper JSON
 _NO_STRUCTURE: Final = bytes(set(range(256)) - set(b'[]{}"'))

@@ -11,8 +11,6 @@ from collections.abc import Coroutine
 from importlib import import_module
 from typing import Any, TypeVar
 
-__all__ = ["chosen_language", "in_language", "is_lazy_text", "text_of", "with_this_language"]
-
 T = TypeVar("T")
 
 

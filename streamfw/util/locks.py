@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import threading
 
-__all__ = ["SetupLock"]
-
 
 class SetupLock:
     """A reentrant lock: ``with lock.here():``. A forked child has its own, because the thread that held the parent's

@@ -5,8 +5,6 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterable
 
-__all__ = ["near"]
-
 
 def near(word: str, words: Iterable[str]) -> str:
     """Return ``; did you mean "x"?`` for the closest of `words`.

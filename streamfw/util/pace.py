@@ -7,8 +7,6 @@ import time
 from collections import deque
 from typing import Final
 
-__all__ = ["IDLE", "LONGEST", "Pace"]
-
 # Values count as wanted for this many seconds after a read. A browser lets a hidden tab ask only once a minute.
 IDLE: Final = 90.0
 # The longest rest, in seconds. An outage also makes a measurement slow, and alerts need recent values after it.

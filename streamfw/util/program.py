@@ -6,8 +6,6 @@ import os
 import re
 from typing import Final
 
-__all__ = ["PROGRAM", "program", "with_program"]
-
 PROGRAM: Final = "_STREAMFW_PROGRAM"
 """The environment variable that ``manage.py streamfw`` sets, also for its worker processes."""
 

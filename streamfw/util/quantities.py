@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["age", "counted", "first_few", "mebibytes", "number", "size"]
-
 
 def age(seconds: float) -> str:
     """Format seconds with two digits."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NoReturn
 
-__all__ = ["Refusal"]
-
 
 class _WrongUse(TypeError, AttributeError):
     """A `TypeError` like Python's own. As an `AttributeError`, it makes `hasattr` answer False."""

@@ -7,8 +7,6 @@ from collections.abc import Hashable
 from time import monotonic
 from typing import Final
 
-__all__ = ["Seldom"]
-
 _QUIET: Final = 60.0  # seconds between two lines about one kind of event
 _MOST_KINDS: Final = 100
 

@@ -15,8 +15,6 @@ from typing import Any
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
-__all__ = ["hints_of", "signature_of", "undefined_in"]
-
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature. Raises what `inspect.signature` raises, except `NameError`."""

@@ -10,8 +10,6 @@ import json
 import re
 from typing import Final
 
-__all__ = ["FIRINGS", "HEAD", "arguments_in", "index_key", "index_keys", "is_task_queue", "task_in"]
-
 FIRINGS: Final = "schedule.tasks."  # begins the name of a periodic task's firings, whose result is the id of a task
 HEAD: Final = 512  # bytes of a body that suffice for these functions. MySQL has them in an index.
 _KEY: Final = 255  # bytes of a name that are in an index

@@ -12,8 +12,6 @@ from typing import Final
 
 from .contexts import apart
 
-__all__ = ["WAITING_CALLER", "is_library", "user_place"]
-
 WAITING_CALLER: Final[ContextVar[FrameType | None]] = ContextVar("streamfw_waiting_caller", default=None)
 """The frame of a thread that waits for this call in an event loop."""
 _ORMS: Final = {"sqlalchemy", "sqlmodel", "advanced_alchemy", "flask_sqlalchemy", "django", "django_tasks"}

@@ -16,8 +16,6 @@ from typing import Any, Final, TypeVar, cast
 
 from .lazy_text import with_this_language
 
-__all__ = ["TEST_LOOPS", "run_here", "run_in", "start_thread", "with_loop"]
-
 T = TypeVar("T")
 TEST_LOOPS: Final[dict[asyncio.AbstractEventLoop, Callable[..., Any]]] = {}
 """The loops of blocking tests, each with its own `run_in`, in which the test's thread works for its app."""

@@ -6,8 +6,6 @@ import re
 from fnmatch import fnmatchcase
 from typing import Final
 
-__all__ = ["looks_like_pattern", "would_match"]
-
 _WILDCARD: Final = re.compile(
     r"""
       \*                                  # orders.*, as in a shell, AMQP, NATS and Redis

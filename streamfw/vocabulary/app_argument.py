@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["require_app"]
-
 
 def require_app(given: object, taker: str, remedy: str) -> None:
     """Raise `TypeError` if `taker` cannot use `given` as its app. A mock or a proxy of an app passes."""

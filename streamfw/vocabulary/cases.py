@@ -11,8 +11,6 @@ from streamfw.outcome import Outcome
 
 from .parameters import Header
 
-__all__ = ["IN_SWITCHES", "OTHERWISE", "By", "Case", "Cases", "is_outcome"]
-
 By: TypeAlias = Header | str | Callable[[Message], object]
 OTHERWISE: Final = "otherwise"
 """The name of the case for all other types."""

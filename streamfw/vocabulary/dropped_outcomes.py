@@ -29,8 +29,6 @@ from streamfw.util.seldom import Seldom
 
 from .missing_awaits import check_not_dropped, checking_call_next
 
-__all__ = ["is_ours", "is_storing", "stores_result", "watched", "watched_batch", "watched_fill", "watched_publish"]
-
 logger = logging.getLogger("streamfw")
 _Call: TypeAlias = Callable[[Any], Awaitable[object]]
 _Layer: TypeAlias = Callable[[Any, _Call], Awaitable[object]]

@@ -14,8 +14,6 @@ from streamfw.errors.unawaited import missing_await, refuse_coroutines, unstarte
 from streamfw.util.bytecode import may_not_await_second_argument
 from streamfw.util.functions import name_of
 
-__all__ = ["check_not_dropped", "checking_call_next"]
-
 _Call: TypeAlias = Callable[[Any], Awaitable[object]]
 _Layer: TypeAlias = Callable[[Any, _Call], Awaitable[object]]
 

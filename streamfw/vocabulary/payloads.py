@@ -7,8 +7,6 @@ import logging
 from collections.abc import AsyncIterable, Iterable, Mapping
 from functools import lru_cache
 
-__all__ = ["check_payloads"]
-
 logger = logging.getLogger("streamfw")
 
 

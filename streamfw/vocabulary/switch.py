@@ -19,8 +19,6 @@ from .cases import IN_SWITCHES, OTHERWISE, By, Case, Cases, is_outcome
 from .declaration import CaseOptions, Declaration, SubscriberOptions, declare, note_marked, source_name
 from .router import Router, joined_options, prefixed
 
-__all__ = ["Switch"]
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 

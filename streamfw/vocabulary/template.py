@@ -14,8 +14,6 @@ import msgspec
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX
 from streamfw.util.conversions import member_value, set_values
 
-__all__ = ["Template"]
-
 VALUES: Final[ContextVar[Mapping[str, str]]] = ContextVar("streamfw_template_values")
 """The values of the subscription that the running worker belongs to."""
 _PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_][A-Za-z0-9_]*)\}")

@@ -22,8 +22,6 @@ from streamfw.errors import BrokerRefused
 from streamfw_kafka.protocol.nodes import Nodes
 from streamfw_kafka.protocol.requests import Request
 
-__all__ = ["SEE_GROUPS", "Access"]
-
 log = logging.getLogger("streamfw.kafka")
 
 SEE_GROUPS: Final = "grant Describe on the cluster and on all groups"

@@ -35,8 +35,6 @@ from streamfw_kafka.settings import Settings, is_legal_name
 
 from .access import Access
 
-__all__ = ["Cluster", "Group", "Leaders", "Member", "MissingTopic", "topic_name_mistake"]
-
 T = TypeVar("T")
 Leaders: TypeAlias = "tuple[int, ...]"
 """The number of the node that leads each partition of a topic, starting with partition 0. -1: no leader."""

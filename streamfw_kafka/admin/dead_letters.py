@@ -56,8 +56,6 @@ from .groups import partitions_of, visible_retry_topic
 from .later_records import SEARCHED, Original, maybe_outdated
 from .mirrors import SUFFIX, in_use, mirrors_or_warning, read_mirrors
 
-__all__ = ["DEAD_SINCE", "KafkaDeadLetters", "message_of"]
-
 DEAD_SINCE: Final = "streamfw-dead-since"
 """Header with the time when a rewritten letter was first published, in milliseconds since 1970."""
 _PLACE: Final = (ORIGIN_PARTITION, ORIGIN_OFFSET)

@@ -26,21 +26,6 @@ from streamfw_kafka.protocol.finished import finished_in
 from .access import SEE_GROUPS
 from .cluster import Cluster, Group, Leaders
 
-__all__ = [
-    "SELECTIVE",
-    "SOME_HIDDEN",
-    "Facts",
-    "GroupMember",
-    "GroupPartition",
-    "GroupStatus",
-    "PartitionStatus",
-    "is_hidden",
-    "lag_detail",
-    "read_facts",
-    "read_status",
-    "sees_all_groups",
-]
-
 SELECTIVE: Final = "only=1"
 """A word beside each commit: the member passes over the requeued dead letters of other groups."""
 SOME_HIDDEN: Final = f"access rules may hide groups from this user, so a topic may have further readers; {SEE_GROUPS}"

@@ -24,17 +24,6 @@ from streamfw_kafka.protocol.requests import DeleteGroupsRequest, Request, Reque
 from .cluster import Cluster, MissingTopic, topic_name_mistake
 from .mirrors import SUFFIX, in_use, mirrors_or_warning, retire_mirrors
 
-__all__ = [
-    "Moved",
-    "forget_group",
-    "near_group",
-    "offsets_of",
-    "partitions_of",
-    "seek_group",
-    "visible_retry_topic",
-    "withdraw",
-]
-
 _SUBSCRIBED: Final = 86  # GROUP_SUBSCRIBED_TO_TOPIC
 
 

@@ -14,8 +14,6 @@ from streamfw_kafka.protocol.records import message_id_of
 
 from .cluster import Cluster
 
-__all__ = ["SEARCHED", "Original", "maybe_outdated"]
-
 SEARCHED: Final = 100_000
 """The number of offsets at the end of a partition that are read."""
 

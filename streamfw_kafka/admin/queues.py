@@ -29,8 +29,6 @@ from .group_status import GroupPartition, GroupStatus, is_hidden, read_status
 from .mirrors import SUFFIX, Mirror, in_use, mirrors_or_warning, read_mirrors
 from .retry_depth import RetryDepth, RetryPartition, Times, times_of
 
-__all__ = ["read_queues", "read_waiting", "with_hidden"]
-
 _SILENCE: Final = 0.5  # seconds of reading until the next look for deleted topics
 
 T = TypeVar("T")

@@ -18,8 +18,6 @@ from streamfw_kafka.protocol.records import NOT_BEFORE, number_in, visible_heade
 
 from .group_status import read_facts
 
-__all__ = ["RetryDepth", "RetryPartition", "Times", "times_of"]
-
 _WINDOW: Final = 1000  # offsets of each partition that are read; later messages count as delayed
 
 

@@ -7,8 +7,6 @@ from streamfw_kafka.admin.cluster import Cluster
 
 from .replies import ReplySource
 
-__all__ = ["BroadcastSource"]
-
 
 class BroadcastSource(ReplySource):
     """See `Broadcasts.open_broadcast`. After a short outage it continues where it was, so there is no gap."""

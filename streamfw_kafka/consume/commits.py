@@ -29,8 +29,6 @@ from streamfw_kafka.settings import Settings
 from .pace import CommitLimits
 from .partition import OwnedPartition
 
-__all__ = ["Committer"]
-
 log = logging.getLogger("streamfw.kafka")
 
 IDLE = 1.0  # seconds between two checks while nothing is settled

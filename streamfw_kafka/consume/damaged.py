@@ -19,8 +19,6 @@ from streamfw.broker import Subscription
 
 from .partition import OwnedPartition
 
-__all__ = ["DamagedPartitions"]
-
 log = logging.getLogger("streamfw.kafka")
 
 _PAUSE = (0.5, 60.0)  # seconds between two attempts: the first pause and the longest

@@ -39,8 +39,6 @@ from .retention import check_retention
 from .transactions import Transactions
 from .unassigned import keep_assigned
 
-__all__ = ["GroupJoiner"]
-
 log = logging.getLogger("streamfw.kafka")
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
 DEFAULTS = dict(zip(reversed(Settings.__struct_fields__), reversed(Settings.__struct_defaults__), strict=False))

@@ -59,8 +59,6 @@ from .commits import Committer
 from .partition import UNKNOWN, OwnedPartition
 from .session import SURE, Session, limits_keys
 
-__all__ = ["Membership", "Phase", "holds_back"]
-
 log = logging.getLogger("streamfw.kafka")
 
 LOOK = 0.2  # seconds between two checks for errors that keep the gate shut

@@ -39,8 +39,6 @@ from .joining import GroupJoiner
 from .membership import Membership
 from .partition import OwnedPartition
 
-__all__ = ["SourceMonitor"]
-
 log = logging.getLogger("streamfw.kafka")
 
 # Seconds of the monitor's own clock.

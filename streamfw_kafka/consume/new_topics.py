@@ -24,8 +24,6 @@ from aiokafka import TopicPartition
 
 from streamfw_kafka.admin.cluster import Cluster
 
-__all__ = ["EarlierReaders", "pattern_word"]
-
 _WORD: Final = re.compile(r"\bpattern=([0-9]{1,15}):([0-9]{1,9}):(\S+)")
 _LONGEST: Final = 200  # characters; of a longer pattern, only a hash is stored
 

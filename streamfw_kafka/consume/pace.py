@@ -25,8 +25,6 @@ from aiokafka.errors import (
 from streamfw.broker import Subscription
 from streamfw_kafka.protocol.finished import TEXTS
 
-__all__ = ["CommitLimits"]
-
 log = logging.getLogger("streamfw.kafka")
 
 GAPS = (0.0, 0.3, 1.0)  # seconds between two commits, after each refusal

@@ -17,8 +17,6 @@ from streamfw_kafka.protocol.epochs import NO_EPOCH, Trail
 from streamfw_kafka.protocol.finished import MOST, TEXTS, finished_in, finished_word, offsets_within
 from streamfw_kafka.protocol.records import key_of, message_id_in, visible_headers
 
-__all__ = ["KafkaDelivery", "Maker", "OwnedPartition", "maker_of"]
-
 Maker = Callable[["OwnedPartition", Iterable[Any]], "list[KafkaDelivery]"]
 
 UNKNOWN = -1

@@ -24,8 +24,6 @@ from .membership import Membership
 from .partition import KafkaDelivery
 from .retry_topic import LongPauseRewriter, Waiting
 
-__all__ = ["MOST", "POLL", "Poller", "ReadAhead", "Records"]
-
 POLL = 0.2  # seconds; how long a stop, or a partition that is no longer full, has to wait at most
 LONG_POLL = 1.0  # seconds, while only new records matter
 MOST = 500  # records per getmany

@@ -28,8 +28,6 @@ from streamfw_kafka.protocol.attempts import State
 from .membership import Membership
 from .partition import KafkaDelivery, OwnedPartition
 
-__all__ = ["MOST_AHEAD", "Recovery"]
-
 log = logging.getLogger("streamfw.kafka")
 
 MOST_AHEAD: Final = 2000  # messages that are read ahead, or named by one commit

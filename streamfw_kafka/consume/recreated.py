@@ -16,8 +16,6 @@ from streamfw_kafka.protocol.nodes import by_topic
 from .membership import Membership
 from .partition import OwnedPartition
 
-__all__ = ["restart_recreated"]
-
 log = logging.getLogger("streamfw.kafka")
 
 _PACE = 0.1  # seconds between two questions, because a pattern may have thousands of topics

@@ -23,8 +23,6 @@ from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.protocol.records import key_of, message_id_of, visible_headers
 
-__all__ = ["ReplySource"]
-
 _CONFIG: Final = {"retention.ms": "3600000"}  # a reply is of no use after its request's timeout
 
 

@@ -10,8 +10,6 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerError
 from streamfw_kafka.admin.cluster import Cluster
 
-__all__ = ["ASSUMED", "check_retention"]
-
 log = logging.getLogger("streamfw.kafka")
 
 ASSUMED: Final = 3600.0

@@ -11,8 +11,6 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw_kafka.settings import Settings
 
-__all__ = ["SURE", "Session", "limits_keys"]
-
 SURE = 0.9  # of the session timeout or the rebalance timeout; the rest is for ending handlers and joining
 TWINS = 3  # a static member that was removed so often in a row has a twin
 

@@ -53,8 +53,6 @@ from .recovery import MOST_AHEAD, Recovery
 from .retry_topic import RetryWriter, Waiting
 from .transactions import KafkaTransaction
 
-__all__ = ["KafkaSource"]
-
 log = logging.getLogger("streamfw.kafka")
 
 FEW = 50  # records per getmany after a crash, so that all partitions get their turn

@@ -17,8 +17,6 @@ from streamfw_kafka.topic import topic_of
 from .partition import KafkaDelivery, OwnedPartition, maker_of
 from .retry_topic import restore_copy
 
-__all__ = ["read_retries"]
-
 _WINDOW: Final = 50_000  # records of each partition of the retry topic that are looked at
 _Parts: TypeAlias = dict[TopicPartition, OwnedPartition]
 _Spans: TypeAlias = dict[TopicPartition, tuple[int, int]]  # the first offset, and the one after the last

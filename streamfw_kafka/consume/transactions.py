@@ -67,8 +67,6 @@ from .membership import Membership
 from .partition import UNKNOWN, KafkaDelivery, OwnedPartition
 from .undoing import CALLS, UndoingProducer
 
-__all__ = ["KafkaTransaction", "Transactions", "id_of"]
-
 log = logging.getLogger("streamfw.kafka")
 
 START = 15.0  # seconds to start a producer; the server may have to end an older transaction first

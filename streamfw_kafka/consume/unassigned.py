@@ -24,8 +24,6 @@ from streamfw_kafka.admin.cluster import Cluster
 
 from .membership import Membership
 
-__all__ = ["keep_assigned"]
-
 log = logging.getLogger("streamfw.kafka")
 
 _EVERY: Final = 1.0  # seconds between the looks of a static member

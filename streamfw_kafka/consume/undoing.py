@@ -15,8 +15,6 @@ from typing import Any, NamedTuple, NoReturn
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import IllegalOperation
 
-__all__ = ["CALLS", "UndoingProducer"]
-
 CALLS: ContextVar[tuple[str, ...]] = ContextVar("streamfw_kafka_calls", default=())
 """Names the calls of ``call_next`` in which the current code runs."""
 

@@ -9,8 +9,6 @@ from typing import Any
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
 
-__all__ = ["RetryAwareAssignor"]
-
 
 class RetryAwareAssignor(StickyPartitionAssignor):  # type: ignore[misc, unused-ignore]
     """Balances retry topics apart from the others. Otherwise a member may get only partitions that are mostly idle."""

@@ -36,8 +36,6 @@ from streamfw.brokerkit.suspects import ALONE, SURVIVED
 
 from .finished import inflated
 
-__all__ = ["GUILTY", "VERSION", "AttemptNotes", "Note", "State"]
-
 VERSION: Final = 2
 GUILTY: Final = 6
 """The stored crashes of a message that has died alone. One less: it stays alone for longer next time."""

@@ -16,8 +16,6 @@ from aiokafka import TopicPartition
 from aiokafka.consumer.fetcher import READ_COMMITTED, FetchResult
 from aiokafka.errors import CorruptRecordException
 
-__all__ = ["Buffers", "Make", "of_one_format", "readable_batches", "separate_formats"]
-
 Make: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]
 """Converts each record of a partition to something with its ``offset``."""
 

@@ -22,8 +22,6 @@ from .nodes import Nodes
 from .quiet import quieten
 from .requests import MetadataRequest, adapt
 
-__all__ = ["throttled", "use_links"]
-
 log = logging.getLogger("streamfw.kafka")
 
 _PAUSE: Final = 0.5  # seconds after a failed login or a wrong cluster, because aiokafka would try ten times per second

@@ -32,8 +32,6 @@ from .epochs import NO_EPOCH, with_epoch
 from .nodes import by_topic
 from .requests import Request, RequestStruct
 
-__all__ = ["RETRY_PAUSE", "StableOffsetFetchRequest", "offsets_in"]
-
 UNSTABLE: Final = 88  # UNSTABLE_OFFSET_COMMIT
 RETRY_PAUSE: Final = 0.01
 """Seconds between two requests while an offset is not stable."""

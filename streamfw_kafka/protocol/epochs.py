@@ -33,8 +33,6 @@ from streamfw_kafka.errors import response_error
 from .nodes import by_topic
 from .requests import FetchRequest, Request, RequestStruct
 
-__all__ = ["NO_EPOCH", "FetchGuard", "Trail", "last_batch", "lost_from", "with_epoch"]
-
 log = logging.getLogger("streamfw.kafka")
 
 NO_EPOCH: Final = -1

@@ -29,8 +29,6 @@ from .committed_offsets import RETRY_PAUSE, StableOffsetFetchRequest, offsets_in
 from .nodes import by_topic
 from .requests import LeaveGroupRequest, OffsetFetchRequest, protocols_of
 
-__all__ = ["NOTHING", "NO_GENERATION", "GroupConsumer", "fresh_assignor"]
-
 log = logging.getLogger("streamfw.kafka")
 
 NOTHING = TopicPartition("\0nothing", 0)

@@ -32,8 +32,6 @@ from streamfw_kafka.settings import Settings
 from .requests import Connection, ProduceRequest
 from .sasl import log_in
 
-__all__ = ["Connector", "Link", "quota_text"]
-
 log = logging.getLogger("streamfw.kafka")
 
 _RENEW: Final = 0.8  # of a session's lifetime

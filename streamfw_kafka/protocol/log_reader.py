@@ -20,8 +20,6 @@ from .clients import throttled, use_links
 from .nodes import Nodes
 from .undecodable_headers import tolerate_undecodable_headers
 
-__all__ = ["Reader", "Spans", "reading", "record_at"]
-
 Spans: TypeAlias = "Mapping[TopicPartition, tuple[int, int]]"
 """The first offset of each partition, and the offset to stop before."""
 

@@ -27,8 +27,6 @@ from streamfw_kafka.settings import Settings
 from .link import Connector, Link, quota_text
 from .requests import MetadataRequest
 
-__all__ = ["Nodes", "by_topic"]
-
 Key: TypeAlias = "tuple[int, str]"
 Address: TypeAlias = "tuple[str, int]"
 Connect: TypeAlias = "Callable[[], Coroutine[object, None, Link]]"

@@ -16,8 +16,6 @@ from weakref import WeakValueDictionary
 from aiokafka.client import AIOKafkaClient
 from aiokafka.errors import KafkaConnectionError, NodeNotReadyError
 
-__all__ = ["quieten"]
-
 _LOGGERS: Final = ("", ".cluster", ".consumer.fetcher", ".consumer.group_coordinator", ".producer.sender")
 _AWAY: Final = (KafkaConnectionError, NodeNotReadyError)
 # These are normal in a group, or follow a record with the reason.

@@ -13,21 +13,6 @@ from typing import Any, Final, TypeAlias
 
 from streamfw.message import Headers, Outgoing, Tombstone
 
-__all__ = [
-    "KEY_HASHES",
-    "MESSAGE_ID",
-    "NOT_BEFORE",
-    "Pairs",
-    "encoded",
-    "key_of",
-    "message_id_in",
-    "message_id_of",
-    "murmur2",
-    "number_in",
-    "value_of",
-    "visible_headers",
-]
-
 MESSAGE_ID: Final = "streamfw-message-id"
 NOT_BEFORE: Final = "streamfw-not-before"
 """In a retry topic, when the record may run, in milliseconds since 1970."""

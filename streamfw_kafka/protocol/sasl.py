@@ -18,8 +18,6 @@ from streamfw_kafka.settings import Settings
 
 from .requests import SaslAuthenticateRequest, SaslHandShakeRequest
 
-__all__ = ["log_in"]
-
 _AUTHENTICATE: Final = 36  # the key of the request
 
 

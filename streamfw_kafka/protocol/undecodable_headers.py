@@ -19,8 +19,6 @@ from aiokafka.record import default_records
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.record.util import decode_varint
 
-__all__ = ["TolerantRecords", "tolerate_undecodable_headers"]
-
 _LENGTH_AT: Final = 8  # a batch starts with its first offset (8 bytes) and the length of the rest (4 bytes)
 _OVERHEAD: Final = 12
 

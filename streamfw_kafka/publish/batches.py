@@ -11,8 +11,6 @@ from streamfw.errors import BrokerError, PublishError
 from streamfw.message import Outgoing
 from streamfw_kafka.admin.cluster import Leaders
 
-__all__ = ["BATCH_BYTES", "Batch", "Entry", "ProducerIdentity", "PublishCall", "SendQueue", "TargetTopic"]
-
 BATCH_BYTES: Final = 128 * 1024
 """The size of a batch with several records. Measured: with 16 KiB a call of 1,000 messages costs a fifth more, and more
 than 128 KiB gains nothing."""

@@ -31,8 +31,6 @@ from streamfw_kafka.settings import Settings
 from .batches import BATCH_BYTES, Entry, PublishCall, TargetTopic
 from .sender import Sender
 
-__all__ = ["MAX_BYTES", "KafkaPublisher", "kind_of", "record_of", "size_of"]
-
 log = logging.getLogger("streamfw.kafka")
 
 MAX_BYTES: Final = "max.message.bytes"

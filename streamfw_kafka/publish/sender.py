@@ -56,8 +56,6 @@ from streamfw_kafka.settings import Compression, Settings
 
 from .batches import Batch, Entry, ProducerIdentity, SendQueue, TargetTopic
 
-__all__ = ["Sender"]
-
 log = logging.getLogger("streamfw.kafka")
 
 _REQUEST_BYTES: Final = 8 * 1024 * 1024

@@ -16,8 +16,6 @@ from streamfw_nats.names import durable_of, name_and_group, name_mistake
 from streamfw_nats.publisher import Publisher
 from streamfw_nats.topology import Topology
 
-__all__ = ["NatsDeadLetters"]
-
 _PORTION: Final = 100
 _MOST_SKIPPED: Final = 20_000  # sequences, which fit into one value of the bucket
 _REMEDY = "purge it, or publish it again, which reaches every group"

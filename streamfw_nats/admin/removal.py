@@ -29,8 +29,6 @@ from streamfw_nats.publisher import Publisher
 
 from .status import View
 
-__all__ = ["GroupRemoval", "withdraw"]
-
 _PORTION: Final = 500
 _NOTICE: Final = 2.0  # seconds within which a process drops a removed message
 _SEARCHED: Final = 10_000  # unread messages among which one is looked for, because each before it gets a note

@@ -22,8 +22,6 @@ from streamfw_nats.jetstream import SECOND, ConsumerInfo, JetStream
 from streamfw_nats.names import PLACEHOLDER, name_and_group, placeholder_of
 from streamfw_nats.topology import Topology
 
-__all__ = ["View", "queues", "view_of"]
-
 _MOST_NOTES: Final = 10_000  # that are read; further ones count as retries
 
 

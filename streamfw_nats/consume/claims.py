@@ -23,8 +23,6 @@ from streamfw_nats.wire import Wire
 
 from .delivery import NatsDelivery
 
-__all__ = ["Claims"]
-
 
 class Claims:
     """`open` has all held messages by their sequence. `ready` has those that the pump has not got yet, in order.

@@ -16,8 +16,6 @@ from streamfw_nats.client import log
 from .claims import Claims
 from .delivery import NatsDelivery
 
-__all__ = ["LOOK", "Crashes"]
-
 LOOK: Final = 0.05  # seconds between two looks at a condition that has no signal
 
 

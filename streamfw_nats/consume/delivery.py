@@ -13,8 +13,6 @@ from streamfw_nats.envelope import opened
 from streamfw_nats.group import Note
 from streamfw_nats.jetstream import SECOND
 
-__all__ = ["ORIGIN_CONSUMER", "NatsDelivery", "delivery_of"]
-
 ORIGIN_CONSUMER: Final = "streamfw-origin-consumer"
 """In the dead letter of a `NatsConsumer`: its durable name, which the group's name does not tell."""
 

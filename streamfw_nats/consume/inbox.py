@@ -11,8 +11,6 @@ from streamfw_nats.client import Client
 from streamfw_nats.envelope import opened
 from streamfw_nats.wire import Listener, Wire
 
-__all__ = ["InboxSource"]
-
 
 class InboxSource(Source):
     """See `Source`. Nothing is stored, so there is nothing to settle. `on_close` is called with the source."""

@@ -38,8 +38,6 @@ from streamfw_nats.wire import Wire
 from .claims import Claims
 from .members import Members
 
-__all__ = ["Lease"]
-
 
 class Lease:
     """It creates a deleted consumer or bucket again, if it may. `on_loss` is called after each lapse.

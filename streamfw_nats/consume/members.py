@@ -14,8 +14,6 @@ from typing import Final
 from streamfw_nats.errors import Full
 from streamfw_nats.group import Entry, Group, Member, Write
 
-__all__ = ["Members"]
-
 _LOCK: Final = "lock"
 _NO_ROOM: Final = (
     "an ordered group needs room for its lock: raise the storage limit of the server or the account, or delete messages"

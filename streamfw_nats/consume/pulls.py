@@ -22,8 +22,6 @@ from streamfw_nats.wire import Listener, Request, Wire, command, status_of
 
 from .delivery import NatsDelivery, delivery_of
 
-__all__ = ["Puller"]
-
 _LATE: Final = 5.0  # seconds of silence beyond its expiry, after which a request counts as lost
 _GATHER: Final = 0.02  # seconds that the first message waits for the others of its request
 

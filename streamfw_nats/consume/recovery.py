@@ -18,8 +18,6 @@ from .delivery import NatsDelivery
 from .members import Members
 from .pulls import Puller
 
-__all__ = ["Recovery"]
-
 _PORTION: Final = 10_000  # sequences of one round trip, and of the whole sweep of a source without an order
 
 

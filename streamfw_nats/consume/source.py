@@ -51,8 +51,6 @@ from .members import Members
 from .pulls import Puller
 from .recovery import Recovery
 
-__all__ = ["TICK", "NatsSource"]
-
 TICK: Final = 0.25  # seconds between two rounds of the chores, and two looks of a standby at the lock
 _LONGEST_PULL: Final = 5.0  # seconds
 _REOPENING: Final = 5.0  # seconds

@@ -36,8 +36,6 @@ from streamfw_postgres.wal.change import LogSource
 
 from .commands import PostgresStandardQueues, PostgresTableQueues
 
-__all__ = ["PostgresAdministration"]
-
 # If a shared group and a queue have the same name and group, commands add this suffix to the shared group's name.
 _BESIDE_QUEUE: Final = " (log)"
 

@@ -10,8 +10,6 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.row_states import LOCKS_SQL, TAKEN_SQL
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["read_claimed"]
-
 # $1 queue, $2 group, $3 limit. Claims take rows from the front, so only the first rows are read.
 _CLAIMED: Final = f"""
 with {LOCKS_SQL}

@@ -24,8 +24,6 @@ from .own_tables import DeadRows, end_row_pauses, read_retried_rows, read_rows, 
 from .queues import end_orphaned_pauses, read_queues, read_waiting
 from .retries import end_pauses, read_retries
 
-__all__ = ["PostgresStandardQueues", "PostgresTableQueues", "table_refusal"]
-
 
 def table_refusal(reader: Reader, doing: str, instead: str) -> BrokerRefused:
     """Return the error for a command that works only on the standard table, and was given a table of the service."""

@@ -18,8 +18,6 @@ from streamfw_postgres.wal.copying import ORIGIN_SQL
 from streamfw_postgres.wal.plans import LogServer
 from streamfw_postgres.wal.tables import Table, describe
 
-__all__ = ["with_copy_progress"]
-
 COUNTED = 32 * 1024**2  # bytes of a table up to which its rows are counted, and not estimated by the planner
 _COPIES: Final = (
     "select slot, after, finished from {schema}.table_copy where slot = any($1::text[]) and table_name = $2"

@@ -38,8 +38,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .restoring import Restorer
 
-__all__ = ["PostgresDeadLetters", "statements"]
-
 _BATCH = 500
 Origin: TypeAlias = tuple[str, str]
 """The queue and group that a dead letter comes from."""

@@ -19,8 +19,6 @@ from streamfw_postgres.schema.row_states import HOLDS_KEY_SQL, MAY_HOLD_KEY_SQL
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.unique.tables import END_WINDOWS_SQL, WINDOWS_SQL
 
-__all__ = ["StandardRemoval"]
-
 _ROWS: Final = 500  # of one portion; each takes an advisory lock, and the server has room for some thousands
 _OF_GROUP: Final = """(select id, message_id from {schema}.message where consumer = c.id and run_at is null
   union all select id, message_id from {schema}.message where consumer = c.id and run_at is not null) m"""

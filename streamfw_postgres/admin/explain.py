@@ -17,8 +17,6 @@ from streamfw_postgres.consume.statements import Statements
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["Explained", "explain"]
-
 _CLAIMED: Final = 100
 _CONSUMER: Final = "select id from {schema}.consumer where queue = $1 and grp = $2"
 _FIRST: Final = "select id from {schema}.message where consumer = $1 and run_at is null order by priority, id limit $2"

@@ -16,8 +16,6 @@ from streamfw_postgres.wal.standby_lag import absent_standbys
 from .copy_progress import with_copy_progress
 from .standby import read_standby
 
-__all__ = ["read_log_groups"]
-
 
 async def read_log_groups(
     server: LogServer, subscriptions: Sequence[Subscription], gaps: Sequence[Gap]

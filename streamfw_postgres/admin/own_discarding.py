@@ -20,8 +20,6 @@ from streamfw_postgres.sessions.settings import Session
 
 from .own_tables import message_id_of
 
-__all__ = ["remove_rows"]
-
 _ANY_SIZE = 2**31 - 1
 
 

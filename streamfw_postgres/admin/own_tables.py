@@ -27,8 +27,6 @@ from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.store.scripts import literal
 
-__all__ = ["DeadRows", "end_row_pauses", "message_id_of", "read_retried_rows", "read_rows", "read_tables", "sql_of"]
-
 log = logging.getLogger("streamfw.postgres")
 _ALL = 2**31 - 1  # as a limit
 _DUE_TIMES = ("created", "due", "leased_until")

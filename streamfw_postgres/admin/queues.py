@@ -14,18 +14,6 @@ from streamfw_postgres.schema.row_ages import OUTBOX_SINCE_SQL, SINCE_SQL, age_s
 from streamfw_postgres.schema.row_states import HOLDS_SQL, LOCKS_SQL, TAKEN_SQL, counts_of
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = [
-    "COUNTS_SQL",
-    "ESTIMATE_SQL",
-    "PAUSE_SQL",
-    "PEEK_SQL",
-    "WAITING_SQL",
-    "end_orphaned_pauses",
-    "pause_groups",
-    "read_queues",
-    "read_waiting",
-]
-
 # Only a running subscriber clears the time of a row that is due.
 _DUE: Final = f"(m.run_at <= now() or m.run_at is null and not {TAKEN_SQL})"
 COUNTS_SQL: Final = f"""

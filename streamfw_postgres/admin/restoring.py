@@ -17,8 +17,6 @@ from streamfw_postgres.schema.identifiers import quoted
 
 from .own_tables import sql_of
 
-__all__ = ["Restorer"]
-
 
 class Restorer:
     """For one transaction of `connection`, which has the service's ``search_path``."""

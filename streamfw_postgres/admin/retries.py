@@ -11,8 +11,6 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.row_ages import mark_sql
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["end_pauses", "read_retries"]
-
 # $1 queue, $2 group, $3 the mark of a stored error. No index finds retries, so only the first rows of each state are
 # read. The retry of a held key is the first of its rows that has failed.
 _WAITING: Final = """

@@ -14,8 +14,6 @@ from typing import Final
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.publications import shard_of
 
-__all__ = ["with_its_shards"]
-
 _KEPT: Final = 54  # characters before the hash; see `LogSource.slot_of`
 _NUMBER: Final = re.compile(r"__([0-9]+)$")
 _HASH: Final = re.compile(r"_[0-9a-f]{8}$")

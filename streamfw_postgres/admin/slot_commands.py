@@ -27,8 +27,6 @@ from .log_groups import read_log_groups
 from .shard_names import with_its_shards
 from .slots import ListedSlot, SlotListing, list_slots, slot_detail
 
-__all__ = ["SlotCommands"]
-
 
 def _log_sources(subscriptions: Sequence[Subscription]) -> list[tuple[LogSource, str]]:
     """Return the source and the group of each subscription that reads the write-ahead log."""

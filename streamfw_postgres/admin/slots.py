@@ -19,8 +19,6 @@ from streamfw_postgres.wal.setup import SlotStatus, read_slots
 
 from .standby import StandbyState, read_standby
 
-__all__ = ["ListedSlot", "SlotListing", "gap_sentences", "is_abandoned", "list_slots", "slot_detail", "slot_problems"]
-
 _MUCH: Final = 1024**3  # bytes of the log that one slot may hold back before it is pointed out
 
 

@@ -16,8 +16,6 @@ from .explain import Explained, explain
 from .queues import pause_groups
 from .status import Status, read_status
 
-__all__ = ["StandardTableCommands"]
-
 
 class StandardTableCommands(Pausing, MessageHistory):
     """The methods raise `BrokerError`. `available` wakes the subscribers of a name."""

@@ -10,8 +10,6 @@ from streamfw.errors import BrokerError
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.wal.plans import LogServer
 
-__all__ = ["StandbyState", "read_standby"]
-
 _WRITTEN: Final = "select (pg_current_wal_lsn() - '0/0')::bigint"
 _REPLAYED: Final = """
 select (pg_last_wal_replay_lsn() - '0/0')::bigint, pg_is_wal_replay_paused(), exists (select from pg_stat_wal_receiver)

@@ -13,8 +13,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .queues import COUNTS_SQL
 from .vacuum_horizon import read_horizon
 
-__all__ = ["QUEUES_SQL", "TABLE_SQL", "QueueStatus", "Status", "TableStatus", "read_status"]
-
 QUEUES_SQL = f"""
 with {LOCKS_SQL}
 select c.queue, c.grp, {COUNTS_SQL},

@@ -18,8 +18,6 @@ from streamfw_postgres.errors import cannot_run
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["Horizon", "read_horizon"]
-
 # A session without a database is the sender of a standby. Parallel workers share the snapshot of their leader.
 _OF_TRANSACTIONS: Final = """
 with sessions as (

@@ -34,8 +34,6 @@ from streamfw_postgres.sessions.dedicated import Connector, Cut, DedicatedConnec
 from streamfw_postgres.sessions.settings import Session
 from streamfw_postgres.sessions.shared import SessionPool
 
-__all__ = ["MOST", "AdvisoryLocks", "LockedTable"]
-
 MOST: Final = 256
 _WAIT: Final = "100"  # milliseconds that a settlement waits for a locked row, because claims wait behind it
 _UNLOCK: Final = "select null, count(pg_catalog.pg_advisory_unlock(l)) from pg_catalog.unnest($1::bigint[]) l"

@@ -27,8 +27,6 @@ from streamfw_postgres.queue import history_of
 from .locks import AdvisoryLocks, LockedTable
 from .statements import AdvisoryStatements
 
-__all__ = ["AdvisorySource"]
-
 
 class _AdvisoryClaimer(Claimer):
     source: AdvisorySource

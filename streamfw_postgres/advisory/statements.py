@@ -9,8 +9,6 @@ from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.row_locks import ROW_LOCK_SQL
 
-__all__ = ["AdvisoryStatements"]
-
 _LOCK = ROW_LOCK_SQL.format(q="q")
 _NOT_HELD = """(select false from {{schema}}.held_key h
   where h.consumer = {q}.consumer and h.key_hash = hashtextextended({q}.key, 0) and h.until > now()) is null"""

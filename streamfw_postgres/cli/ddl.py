@@ -17,8 +17,6 @@ from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA
 
 from . import POSTGRES
 
-__all__ = ["ddl"]
-
 
 @reporting
 def ddl(

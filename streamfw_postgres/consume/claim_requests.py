@@ -7,8 +7,6 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import asyncpg
 
-__all__ = ["Batched", "ClaimRequest", "Record"]
-
 Record: TypeAlias = asyncpg.Record | tuple[Any, ...]
 
 

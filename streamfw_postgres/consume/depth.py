@@ -12,8 +12,6 @@ from streamfw.util.pace import Pace
 
 from .upkeep import Upkeep
 
-__all__ = ["DepthGauge"]
-
 _EVERY: Final = 5.0  # seconds between two measurements
 MOST: Final = 100_000  # counting stops here, because it reads the index
 

@@ -14,8 +14,6 @@ from .host import Host
 from .keyed_statements import in_shards
 from .statements import NOT_PAUSED
 
-__all__ = ["DueMessages"]
-
 # $1 consumer, $2 shards, $3 keys to pass over.
 _FREE: Final = f"""q.consumer = $1 and q.lease_until < now() and {in_shards("$2")}
   and (q.key is null or q.key not in (select unnest($3::text[])) and not exists (select from {{schema}}.held_key h

@@ -19,8 +19,6 @@ from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["register_siblings"]
-
 # It takes the lock of the queue's groups, until the commit.
 _ENSURE: Final = "select {schema}.ensure_queue($1)"
 _KEPT: Final = "select id from {schema}.consumer where queue = $1 and grp = ''"

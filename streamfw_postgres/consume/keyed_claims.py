@@ -27,8 +27,6 @@ from .keyed_starts import KeyedStarts, Survey
 from .shards import Shards
 from .statements import Statements
 
-__all__ = ["KeyedClaims"]
-
 # Open messages from which a key is hot, and until it is not any more.
 MANY = 50
 FEW = 25

@@ -22,8 +22,6 @@ from streamfw_postgres.schema.fair import FIRST_TURN, LAST_TURN
 
 from .range_starts import RangeStarts, place_of
 
-__all__ = ["KeyedStarts", "Survey"]
-
 
 class Survey(msgspec.Struct):
     """The findings of a claim beside its rows.

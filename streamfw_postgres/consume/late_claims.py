@@ -18,8 +18,6 @@ import asyncpg
 from streamfw.errors import BrokerError
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["ClaimDeadlines", "one_in_time"]
-
 _LATE: Final = "streamfw: a claim came too late to take over leases"
 
 

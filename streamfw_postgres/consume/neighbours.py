@@ -15,8 +15,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .statements import Statements
 
-__all__ = ["Neighbours"]
-
 _PAUSE: Final = 1.0  # seconds between two looks
 
 

@@ -24,8 +24,6 @@ from streamfw_postgres.sessions.shared import SharedConnection
 
 from .timing import BURST
 
-__all__ = ["STANDS_BY", "BurstTimer", "Poll", "Poller"]
-
 _FIRST_PAUSE = 0.004  # seconds until the first poll after ``p=``, for commits that were under way
 # Seconds between two polls for each process that divides the keys, at least: if they find much, and if they do not.
 _LEAST_PAUSE = 0.003

@@ -49,8 +49,6 @@ from .ticks import Ticks
 from .timing import ClaimTiming
 from .transaction import HandlerTransaction, QueueFacts
 
-__all__ = ["QueueSource"]
-
 log = logging.getLogger("streamfw.postgres")
 # Seconds that giving turns to a backlog may take.
 _MAKING_FAIR = 3600.0

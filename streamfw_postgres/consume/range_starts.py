@@ -41,8 +41,6 @@ from streamfw_postgres.schema.fair import FIRST_TURN
 
 from .statements import LAST
 
-__all__ = ["RangeStarts", "place_of"]
-
 _FIRST = -LAST
 _LAG = 0.1
 # With more priorities than this, ranges would cost more than they save.

@@ -42,8 +42,6 @@ from .deliveries import PostgresDelivery
 from .statements import Statements
 from .upkeep import Upkeep
 
-__all__ = ["Shards"]
-
 log = logging.getLogger("streamfw.postgres")
 _SOON = 0.02  # seconds between two exchanges with the server, at least
 _EMPTYING = 0.25  # the same at most, while a member that will stay away still has rows

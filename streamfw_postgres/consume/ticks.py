@@ -21,8 +21,6 @@ from streamfw_postgres.sessions.shared import SharedConnection
 from .claiming import Claimer
 from .timing import ClaimTiming, Tick
 
-__all__ = ["Ticks"]
-
 log = logging.getLogger("streamfw.postgres")
 # Seconds that a tick may take. After some slower ones in a row, or one that is much slower, scans move away.
 _SLOW = 0.02

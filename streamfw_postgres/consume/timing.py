@@ -35,8 +35,6 @@ from typing import NamedTuple, Protocol
 
 from streamfw.brokerkit.leases.timing import Timing
 
-__all__ = ["BURST", "ClaimTiming", "Tick", "Ticked"]
-
 BURST = 0.06  # seconds for which a burst lasts after its latest sign
 SPACING = 0.016  # seconds. A relay pays a claim, a request to its broker and a delete, however few rows it has
 _TIMER_SLACK = 0.001  # seconds by which a timer may fire early

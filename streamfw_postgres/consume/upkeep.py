@@ -19,8 +19,6 @@ from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
 from .statements import Statements
 
-__all__ = ["Upkeep"]
-
 _Arguments = tuple[object, ...]
 
 

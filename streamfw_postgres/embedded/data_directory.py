@@ -16,8 +16,6 @@ from .binaries import Account
 from .processes import Programs
 from .steps import POLL, EmbeddedError, Steps
 
-__all__ = ["ensure_data"]
-
 
 def ensure_data(programs: Programs, data: Path, *, user: str, password: str, sync: bool, lock: int) -> Steps:
     """Create the data directory with `user` as its superuser, or check that the existing one can be used."""

@@ -12,8 +12,6 @@ from pathlib import Path
 from .binaries import Account, can_enter
 from .steps import POLL, EmbeddedError, Steps
 
-__all__ = ["WORKING_DIRECTORY", "Programs", "lives", "works_in"]
-
 WORKING_DIRECTORY = Path("/proc/self/cwd")
 """A name of the working directory that needs no permissions on the way to it (Linux)."""
 

@@ -28,8 +28,6 @@ from .data_directory import ensure_data
 from .processes import WORKING_DIRECTORY, Programs, lives, works_in
 from .steps import POLL, EmbeddedError, Steps, lock_file, run, try_lock
 
-__all__ = ["PostgresServer", "State"]
-
 _SOCKET_PATH_LIMIT = 103 if sys.platform == "darwin" else 107
 """The longest path of a Unix socket, in bytes (``sun_path`` without its NUL)."""
 

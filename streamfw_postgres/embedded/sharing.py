@@ -26,8 +26,6 @@ from pathlib import Path
 from .processes import lives
 from .steps import POLL, EmbeddedError, Steps, lock_file, try_lock
 
-__all__ = ["Shared"]
-
 
 class Shared:
     """One user of the server in `directory`. Use it once: `join`, then `leave`.

@@ -20,8 +20,6 @@ from anyio import CancelScope, CapacityLimiter
 
 from streamfw.errors import BrokerRefused
 
-__all__ = ["POLL", "EmbeddedError", "Steps", "lock_file", "run", "run_async", "try_lock"]
-
 Steps: TypeAlias = Generator[float, None, None]
 
 POLL = 0.005

@@ -7,8 +7,6 @@ from typing import Final, NamedTuple
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.pgoutput import Relation
 
-__all__ = ["SqlType", "TableFacts", "read_facts"]
-
 _TYPES: Final = """
 with recursive used (oid) as (
   select unnest($1::oid[])

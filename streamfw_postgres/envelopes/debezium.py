@@ -23,8 +23,6 @@ from .catalog import TableFacts
 from .debezium_types import STRING, Decimals, Schema, connect_type, default_of, named, schema, struct_of
 from .forms import INSERTS, Part
 
-__all__ = ["DebeziumForm", "DebeziumOptions"]
-
 _encode: Final = msgspec.json.encode
 _RUN: Final = str(uuid.uuid4())
 _TEXT = schema("string")

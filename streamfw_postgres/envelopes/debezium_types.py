@@ -28,8 +28,6 @@ from streamfw_postgres.wal.values import (
 
 from .catalog import SqlType
 
-__all__ = ["STRING", "ConnectType", "Decimals", "Schema", "connect_type", "default_of", "named", "schema", "struct_of"]
-
 log = logging.getLogger("streamfw.postgres")
 Decimals: TypeAlias = Literal["precise", "string", "double"]
 Schema: TypeAlias = dict[str, object]

@@ -14,8 +14,6 @@ from streamfw_postgres.wal.pgoutput import ChangedRow, Relation, Transaction
 from streamfw_postgres.wal.row_json import RowJson, committed_at, json_object
 from streamfw_postgres.wal.rows import key_of
 
-__all__ = ["INSERTS", "Envelope", "Form", "Part", "PlainForms", "id_suffix"]
-
 Envelope: TypeAlias = Literal["change", "row", "cloudevents", "debezium"]
 Part: TypeAlias = tuple[str | None, bytes, Headers]
 """The key, body and headers of a message."""

@@ -12,8 +12,6 @@ from typing import TypeAlias
 from streamfw_postgres.sessions.settings import Pooled
 from streamfw_postgres.store.scripts import Statement
 
-__all__ = ["EarlyMarks", "Wanted"]
-
 Wanted: TypeAlias = tuple[str, str, int, int | None, int | None, float, float | None, str, float, int | None]
 """One row of the parameters of `InboxStatements`."""
 

@@ -27,8 +27,6 @@ from streamfw_postgres.store.transaction import PostgresUnit
 
 from .tables import DETAILED, JOB_DETAILS, JOB_LISTS, JOB_TASKS, JOBS, STATEMENTS
 
-__all__ = ["CallerWithJobs", "PostgresJobStore", "PostgresRecords"]
-
 _Reader: TypeAlias = Callable[[Part | None], Awaitable[DedicatedConnection]]
 _LACKS: Final = {
     **dict.fromkeys(("42P01", "3F000"), "there is no table for jobs"),  # no such table, no such schema

@@ -12,9 +12,6 @@ from streamfw.contracts.store.jobs import OPEN, SET
 from streamfw_postgres.schema.content import CONTENT, parameters
 from streamfw_postgres.schema.migrations import Part
 
-__all__ = ["DETAILED", "JOBS", "JOB_DETAILS", "JOB_LISTS", "JOB_TASKS", "STATEMENTS"]
-
-
 # The columns and rows of each list. The conditions are spelled differently, so that a query can use only its own index.
 _LISTS: Final = {
     "list": ((), f"ascii(id) <> 32 and owner <> '{SET}'"),

@@ -37,8 +37,6 @@ from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
 from .statements import CLAIM, CLAIM_ORDERED
 
-__all__ = ["BatchedQueue", "Batchers", "StatementBatcher"]
-
 log = logging.getLogger("streamfw.postgres")
 
 LINGER = 0.05  # seconds

@@ -19,8 +19,6 @@ from typing import Final
 from streamfw_postgres.consume.late_claims import one_in_time
 from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
 
-__all__ = ["CLAIM", "CLAIM_ORDERED"]
-
 _OWN = "[array_position($3::int[], m.consumer)]"
 # Unlike a clock, these counters do not take a busy server for a long walk. Under a long transaction, each dead entry of
 # the index also needs its row, and twenty of those cost as much as a page.

@@ -13,8 +13,6 @@ from streamfw.util.addresses import same_broker
 
 from .tables import INTAKE
 
-__all__ = ["Log", "shared_mistakes"]
-
 
 class Log(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """A log in a table: ``@subscriber(Shared(Log("events", keep=timedelta(days=4))))``.

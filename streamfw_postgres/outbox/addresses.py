@@ -11,8 +11,6 @@ from streamfw.contracts.store.addresses import StoredAddresses, UsedAddress, lis
 from streamfw.errors import BrokerRefused
 from streamfw_postgres.schema.identifiers import placed
 
-__all__ = ["PostgresAddresses"]
-
 # $1 schema, $2 table, $3 right. Null if there is no such table.
 _MAY: Final = """
 select pg_catalog.has_table_privilege(pg_catalog.to_regclass(pg_catalog.quote_ident($1::text) || '.' || $2::text),

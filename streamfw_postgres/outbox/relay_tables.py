@@ -8,22 +8,6 @@ from streamfw_postgres.schema.content import inserting
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.migrations import Part
 
-__all__ = [
-    "ANNOUNCE_SQL",
-    "ARRIVE_SQL",
-    "COUNT_SQL",
-    "FIND_SQL",
-    "HELD_KEYS_SQL",
-    "LIST_SQL",
-    "LOOK_SQL",
-    "MOVE_SQL",
-    "READ_SQL",
-    "RELAYS",
-    "REMOVE_READ_SQL",
-    "REMOVE_SQL",
-    "TURN_SQL",
-]
-
 RELAYS: Final = Part.read("relays")
 
 # $1 queue, $2 app, $3 target, $4 group, $5 aliases. Runs before the group is registered. So a group without any relay

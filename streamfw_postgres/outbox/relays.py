@@ -28,8 +28,6 @@ from .relay_tables import (
     TURN_SQL,
 )
 
-__all__ = ["PostgresRelayRegistry", "PostgresRelayStore"]
-
 
 class PostgresRelayRegistry(RelayRegistry, HeldRows):
     """See `RelayRegistry` and `HeldRows`. One relay uses it."""

@@ -14,8 +14,6 @@ from streamfw.errors import BrokerError
 from streamfw_postgres.publish.emit_slots import MISSING, READY, STATE_SQL, USABLE_SQL, EmitSlots
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["OutboxSlotHealth"]
-
 log = logging.getLogger("streamfw.postgres")
 ON_PRIMARY = 5.0  # seconds between two looks. There, only health depends on them
 ON_STANDBY = 1.0

@@ -11,8 +11,6 @@ import msgspec
 from streamfw.brokerkit.own_tables.facts import ColumnFacts, Kind, TableFacts
 from streamfw.errors import BrokerRefused
 
-__all__ = ["Column", "Shape", "read_shape"]
-
 # $1 the name as it is stored, or in the syntax of SQL. Row-level security hides nothing only if a policy allows
 # everything and no restrictive one applies.
 _SHAPE: Final = """

@@ -14,8 +14,6 @@ from streamfw_postgres.schema.identifiers import quoted
 
 from .catalog import Shape
 
-__all__ = ["check_columns", "check_subscriber", "index_of", "refuse"]
-
 
 def refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
     """Raise `BrokerRefused` if there are any mistakes."""

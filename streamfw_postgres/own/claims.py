@@ -22,8 +22,6 @@ from streamfw_postgres.store.scripts import literal
 
 from .sql import NOW, TableSql, all_of, statement_of
 
-__all__ = ["ClaimSql"]
-
 # Each statement names all parameters, so that the server knows their types.
 _TYPED: Final = "streamfw_typed as (select $1::int, $2::int, $3::bigint, $4::float8, $5::text, $6::text[])"
 _LOCK: Final = "for no key update of {} skip locked"

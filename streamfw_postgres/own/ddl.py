@@ -19,8 +19,6 @@ from streamfw_postgres.store.scripts import literal
 
 from .checks import index_of
 
-__all__ = ["ddl_of", "usual_table"]
-
 _NOW: Final = "timestamptz not null default clock_timestamp()"  # now() would be the beginning of the transaction
 _ROLES: Final = {
     **dict.fromkeys(("leased_until", "done", "dead"), "timestamptz"),

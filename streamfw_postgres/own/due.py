@@ -10,8 +10,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .rows import OwnRows
 
-__all__ = ["DueOwnRows"]
-
 
 class DueOwnRows:
     """See `DueRows`."""

@@ -16,8 +16,6 @@ from streamfw_postgres.store.scripts import literal
 
 from .sql import HELD, NOW, TableSql, all_of, statement_of
 
-__all__ = ["LOST", "EndSql", "reason_of"]
-
 LOST: Final = "streamfw: a row was lost"
 _IS_DEAD: Final = f"streamfw_kind = {DEAD}"
 _OUTCOME: Final = {

@@ -30,8 +30,6 @@ from .checks import check_columns
 from .sql import NOW, TableSql
 from .wakes import CAN_WAKE
 
-__all__ = ["Insert", "NewRow", "TableInserts"]
-
 log = logging.getLogger("streamfw.postgres")
 # Of one statement.
 _MOST = 1000

@@ -19,8 +19,6 @@ from streamfw_postgres.sessions.shared import SessionPool
 
 from .rows import OwnRows
 
-__all__ = ["HandlerLock", "SessionLock"]
-
 
 class _Lock:
     _role: DedicatedConnection

@@ -16,8 +16,6 @@ from .claims import ClaimSql
 from .endings import EndSql
 from .sql import TableSql
 
-__all__ = ["Obstacles", "is_of_a_row"]
-
 _OTHERS: Final = 1000  # rows that the locks of other claims may have hidden from the failed one
 
 

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from .rows import OwnRows
 
-__all__ = ["SESSIONS", "OwnTables", "claims_of"]
 
 log = logging.getLogger("streamfw.postgres")
 T = TypeVar("T")

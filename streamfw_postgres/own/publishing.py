@@ -22,8 +22,6 @@ from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
 from .inserts import Insert, NewRow, TableInserts
 
-__all__ = ["TablePublisher"]
-
 
 class TablePublisher:
     """`published` is called after a commit with the addresses to wake, and whether some of their rows are delayed."""

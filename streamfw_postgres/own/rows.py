@@ -40,8 +40,6 @@ from .endings import EndSql, reason_of
 from .obstacles import Obstacles, is_of_a_row
 from .sql import HELD, TableSql
 
-__all__ = ["OwnRow", "OwnRows"]
-
 _CHANGED: Final = "the table or its SQL has changed: start the app again, which checks them"
 _NO_COLUMN: Final = "42703"
 _AGAIN: Final = 10  # one ordered claim of so many begins at the first key

@@ -26,8 +26,6 @@ from .locks import HandlerLock, SessionLock
 from .rows import OwnRow, OwnRows
 from .transaction import RowTransaction
 
-__all__ = ["OwnAdvisorySource", "OwnLeaseSource", "OwnLockSource"]
-
 
 class OwnLeaseSource(RowSource):
     """The lease form."""

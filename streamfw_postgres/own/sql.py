@@ -19,8 +19,6 @@ from streamfw_postgres.store.scripts import literal
 
 from .catalog import Column, Shape
 
-__all__ = ["HELD", "NOW", "TableSql", "all_of", "statement_of"]
-
 NOW: Final = "statement_timestamp()"
 HELD: Final = -1
 """The fence of a row whose lock the statement's own session has. Without any fence, it must not have ended."""

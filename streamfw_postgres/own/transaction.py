@@ -22,8 +22,6 @@ from streamfw_postgres.store.transaction import PooledTransaction
 
 from .endings import LOST, EndSql
 
-__all__ = ["RowTransaction"]
-
 
 class RowTransaction(PooledTransaction):
     """The transaction of some rows, which it settles too."""

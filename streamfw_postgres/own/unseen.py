@@ -18,8 +18,6 @@ from streamfw.brokerkit.own_tables.rows import TableRow
 from .rows import OwnRow, OwnRows
 from .sql import NOW
 
-__all__ = ["LeasedOwnRows"]
-
 
 class LeasedOwnRows(OwnRows):
     """See `FindsUnseen`."""

@@ -10,8 +10,6 @@ from typing import Final
 
 from streamfw_postgres.schema.migrations import Part
 
-__all__ = ["CAN_WAKE", "TABLE_WAKES"]
-
 CAN_WAKE: Final = """
 select exists (select from pg_catalog.pg_proc p join pg_catalog.pg_namespace n on n.oid = p.pronamespace
   where n.nspname = $1::text and p.proname = 'wake_table' and has_schema_privilege(n.oid, 'usage')

@@ -20,8 +20,6 @@ from streamfw_postgres.queue import Queue
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import Part
 
-__all__ = ["PAUSES", "PostgresPauseStore"]
-
 PAUSES: Final = Part.read("pauses")
 
 # No row if the table is missing. Reading a missing or forbidden table would put an error into the server's log.

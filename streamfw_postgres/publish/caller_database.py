@@ -22,7 +22,6 @@ from .drivers import Candidate
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
-__all__ = ["in_database"]
 
 _IDENTITY: Final = "select current_database() || ' ' || extract(epoch from pg_postmaster_start_time())"
 _accepted: set[tuple[str, bool, object]] = set()  # a broker's URL, `strict`, and a caller's place or identity

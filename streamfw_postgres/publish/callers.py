@@ -28,7 +28,6 @@ from .storing import TableStore, TransactionStore, single_values
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
-__all__ = ["CallerTransaction"]
 
 _STORED = """
 select array(select m.message_id from {schema}.message m join {schema}.consumer c on c.id = m.consumer

@@ -15,8 +15,6 @@ from streamfw.errors import Unsupported
 
 from .storing import Fetch
 
-__all__ = ["Candidate", "connections_of"]
-
 Place: TypeAlias = tuple[str, int, str]
 """A host, a port and a database."""
 _PARAMETER = re.compile(r""""[^"]*"|'[^']*'|\$(\d+)""")  # quoted names and literals stay as they are

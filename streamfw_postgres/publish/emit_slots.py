@@ -30,7 +30,6 @@ from streamfw_postgres.wal.invalidation import REASON_SQL, why_lost
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
-__all__ = ["MISSING", "READY", "STATE_SQL", "USABLE_SQL", "EmitSlots"]
 
 log = logging.getLogger("streamfw.postgres")
 FRESH = 5.0  # seconds for which a publish relies on a look at the standby

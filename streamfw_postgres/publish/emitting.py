@@ -12,8 +12,6 @@ from streamfw_postgres.wal.emitted import packed
 from .emit_slots import READY, STATE_SQL, USABLE_SQL, EmitSlots
 from .encoding import prepared
 
-__all__ = ["emit"]
-
 _Fetch = Callable[[str, Sequence[Any]], Awaitable[Any]]
 # $1 prefix, $2 contents.
 _EMIT: Final = "select count(pg_logical_emit_message(true, $1, content)) from unnest($2::bytea[]) content"

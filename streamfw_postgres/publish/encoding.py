@@ -11,8 +11,6 @@ from streamfw_postgres.schema import headers
 from streamfw_postgres.schema.content import CONTENT
 from streamfw_postgres.schema.fair import FIRST_TURN
 
-__all__ = ["Item", "columns", "prepared", "queues_of", "text_mistake"]
-
 Content: TypeAlias = tuple[Any, ...]
 """The values of a message for the columns in `schema.content`."""
 Item: TypeAlias = tuple[Outgoing, Content]

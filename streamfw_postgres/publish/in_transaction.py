@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from streamfw_postgres.sessions.settings import Pooled
     from streamfw_postgres.settings import Settings
 
-__all__ = ["Publishing", "TransactionPublisher"]
-
 
 class Publishing(Protocol):
     """The parts of a connection that this needs; see `PostgresConnection`."""

@@ -31,8 +31,6 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.election import LeaderElection
 
-__all__ = ["Listener", "Notifier", "Wakeable", "Wakes", "address_of", "channel_of", "notify_at_commit", "shared_wakes"]
-
 FIRST_PAUSE = 0.001
 PAUSE = 0.05
 _RUSH = 600  # publishes per second

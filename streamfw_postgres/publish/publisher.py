@@ -41,8 +41,6 @@ from streamfw_postgres.sessions.shared import SharedConnection
 from .encoding import Item, columns, prepared, queues_of
 from .statements import PublishStatements
 
-__all__ = ["PostgresPublisher", "failure"]
-
 # Limits of one statement. Its values are in memory three times: here, in the packet, and in the server.
 _MOST = 1000
 _MOST_BYTES = 8 * 1024 * 1024

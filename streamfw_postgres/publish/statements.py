@@ -7,8 +7,6 @@ from functools import lru_cache
 from streamfw_postgres.schema.content import CONTENT, inserting, parameters
 from streamfw_postgres.schema.identifiers import placed
 
-__all__ = ["PublishStatements", "statements_of"]
-
 _N = len(CONTENT)  # parameters after the content are numbered from its end
 _ARRAYS = parameters(2, arrays=True)
 _PRIORITY = "coalesce(nullif(u.priority, 0), {}.usual_priority)"

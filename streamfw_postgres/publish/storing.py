@@ -13,8 +13,6 @@ from .encoding import Item, columns, prepared, text_mistake
 from .publisher import failure
 from .statements import PublishStatements
 
-__all__ = ["Fetch", "TableStore", "TransactionStore", "single_values", "store_unique"]
-
 Fetch: TypeAlias = Callable[[str, Sequence[Any]], Awaitable[Any]]
 """Executes a statement with parameters $1, $2, .. in the transaction and returns its only value, or None."""
 

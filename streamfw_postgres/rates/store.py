@@ -29,8 +29,6 @@ from streamfw_postgres.wal.change import LogSource
 
 from .tables import RATES, RESERVE_SQL
 
-__all__ = ["PostgresRateStore", "PostgresRates"]
-
 
 class PostgresRates:
     """See `Rates`."""

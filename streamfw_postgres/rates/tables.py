@@ -6,9 +6,6 @@ from typing import Final
 
 from streamfw_postgres.schema.migrations import Part
 
-__all__ = ["RATES", "RESERVE_SQL"]
-
-
 RATES: Final = Part.read("rates")
 
 RESERVE_SQL: Final = "select granted, pause from {schema}.reserve_rates($1, $2, $3::text::jsonb)"

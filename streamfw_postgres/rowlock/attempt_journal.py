@@ -49,8 +49,6 @@ from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .statements import LockStatements
 
-__all__ = ["AttemptJournal", "entry_token"]
-
 log = logging.getLogger("streamfw.postgres")
 # How often in a row claims give their rows back for abandoned entries.
 _REFUSALS = 50

@@ -12,8 +12,6 @@ from .attempt_journal import AttemptJournal
 from .locked_claims import Anyone, LockedClaim, NotAcked
 from .statements import LockStatements
 
-__all__ = ["ClaimCommit"]
-
 
 class ClaimCommit:
     """Writes the outcomes for one source."""

@@ -25,8 +25,6 @@ from streamfw_postgres.sessions.shared import BorrowedConnection, SessionPool
 from .commit import ClaimCommit
 from .locked_claims import Anyone, ClaimConnections, HandlerClaimConnection, LockedClaim, NotAcked, OwnClaimConnection
 
-__all__ = ["HeldClaims"]
-
 log = logging.getLogger("streamfw.postgres")
 
 

@@ -29,17 +29,6 @@ from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
 from streamfw_postgres.sessions.settings import Pooled, begin
 from streamfw_postgres.sessions.shared import BorrowedConnection
 
-__all__ = [
-    "Anyone",
-    "ClaimConnection",
-    "ClaimConnections",
-    "HandlerClaimConnection",
-    "LockedClaim",
-    "NotAcked",
-    "OwnClaimConnection",
-    "nothing",
-]
-
 Anyone: TypeAlias = "asyncpg.Connection | Pooled"
 # Writes the end of a claim, and returns the number of statements.
 Work = Callable[[Anyone], Awaitable[int]]

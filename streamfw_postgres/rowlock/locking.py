@@ -21,8 +21,6 @@ from .held import HeldClaims
 from .locked_claims import ClaimConnection, HandlerClaimConnection, LockedClaim, nothing
 from .statements import LockStatements
 
-__all__ = ["RowLocker"]
-
 # Places in the record of a locked row.
 _ID = 0
 _ATTEMPT = 1

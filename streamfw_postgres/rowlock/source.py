@@ -44,8 +44,6 @@ from .locking import RowLocker
 from .statements import LockStatements
 from .transaction import LeasedTransaction, LockedTransaction
 
-__all__ = ["RowLockSource"]
-
 # Seconds that a claim's session may be idle, at least. This is far more than its end should take.
 IDLE = 5.0
 

@@ -14,8 +14,6 @@ from streamfw_postgres.history.tables import History, kept, removing
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, placed
 from streamfw_postgres.schema.row_ages import mark_sql
 
-__all__ = ["LockStatements"]
-
 # $1 consumer, $2 limit, $3 largest body to return, $4..$6 the ranges, $7 ids to leave alone, as in the lease form. The
 # last column is the transaction id, for the journal.
 _CLAIM = """

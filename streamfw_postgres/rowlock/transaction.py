@@ -28,8 +28,6 @@ from streamfw_postgres.store.transaction import OWN_ROLE, UNGUARD, PostgresUnit,
 
 from .locked_claims import HandlerClaimConnection, LockedClaim
 
-__all__ = ["LeasedTransaction", "LockedTransaction"]
-
 
 class LeasedTransaction(HandlerTransaction):
     """The transaction of rows that share their claim with others. `lease` gives them a lease first."""

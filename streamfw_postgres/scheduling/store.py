@@ -19,8 +19,6 @@ from streamfw_postgres.waking import Waking
 
 from .tables import DEFINE_SQL, FIRED_SQL, MOVE_SQL, SCHEDULES, UNFINISHED_SQL
 
-__all__ = ["PostgresScheduleStore"]
-
 
 class PostgresScheduleStore(ScheduleStore):
     """See `ScheduleStore`. `ensure_queue` registers the queue of a firing, so that the firing is kept."""

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["CONTENT", "content_of", "inserting", "parameters"]
-
 CONTENT: Final = {"message_id": "text", "key": "text", "headers": "bytea", "body": "bytea"}
 """The columns and their types, in the order of the values from `publish.encoding.prepared`."""
 

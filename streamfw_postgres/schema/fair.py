@@ -22,15 +22,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = [
-    "FIRST_TURN",
-    "JOIN_TURNS_SQL",
-    "MAKE_FAIR_SQL",
-    "MOVE_TURN_SQL",
-    "RESTART_TURNS_SQL",
-    "USUAL_SQL",
-]
-
 FIRST_TURN: Final = 2**30
 """Priorities from here on are turns. A message with exactly this one gets its turn from the trigger."""
 LAST_TURN: Final = 2**31 - 1

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["DEFAULT_SCHEMA", "checked_schema", "placed", "quoted"]
-
 DEFAULT_SCHEMA = "streamfw"
 # `{schema}` stands for the quoted schema. Our SQL has no other braces.
 _PLACE = re.compile(r"'?\{schema\}")

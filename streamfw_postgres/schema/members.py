@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["ALL_SHARDS", "SHARD_SQL"]
-
 ALL_SHARDS: Final = (1 << 60) - 1
 
 # The shard of message `q`. Messages without a key have no order, so their ids spread them.

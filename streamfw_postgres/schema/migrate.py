@@ -17,8 +17,6 @@ from .identifiers import quoted
 from .migrations import Part, check_version, current_version
 from .sequences import sequence_warnings
 
-__all__ = ["check_sequences", "migrated", "planned", "require"]
-
 
 async def planned(connect: Connector, schema: str, parts: Sequence[Part]) -> list[str]:
     """Return the SQL that `migrated` would run for these parts. Raises `BrokerError`."""

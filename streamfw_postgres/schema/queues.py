@@ -6,7 +6,4 @@ from typing import Final
 
 from .migrations import Part
 
-__all__ = ["QUEUES"]
-
-
 QUEUES: Final = Part.read("queues")

@@ -15,8 +15,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["DIVIDERS_SQL", "RESERVED_VERSION", "RESERVE_PERMITS_SQL"]
-
 RESERVED_VERSION: Final = 11
 
 

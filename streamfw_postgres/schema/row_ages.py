@@ -13,8 +13,6 @@ from streamfw.message import DUE
 
 from .row_states import TRIED_SQL
 
-__all__ = ["OUTBOX_SINCE_SQL", "SINCE_SQL", "age_sql", "mark_sql", "returned_sql"]
-
 _SHIFT: Final = "interval '8760000 hours'"  # days would depend on the time zone
 _IS_MARK: Final = "m.lease_until < 'epoch'"
 

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-__all__ = ["ROW_LOCK_SQL", "TAKEN_LOCKS_SQL"]
-
 ROW_LOCK_SQL: Final = "hashint8extended({q}.id, {q}.tableoid::bigint)"
 TAKEN_LOCKS_SQL: Final = """select classid::bigint << 32 | objid::bigint from pg_catalog.pg_locks
 where locktype = 'advisory' and objsubid = 1

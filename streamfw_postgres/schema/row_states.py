@@ -10,8 +10,6 @@ from streamfw.brokerkit.header_column import FAILED
 
 from .row_locks import ROW_LOCK_SQL
 
-__all__ = ["HOLDS_KEY_SQL", "HOLDS_SQL", "LOCKS_SQL", "MAY_HOLD_KEY_SQL", "TAKEN_SQL", "TRIED_SQL", "counts_of"]
-
 LOCKS_SQL: Final = """locks as materialized (
   select l.transactionid as xid,
     case when l.locktype = 'advisory' then l.classid::bigint << 32 | l.objid::bigint end as number

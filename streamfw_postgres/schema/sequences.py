@@ -12,8 +12,6 @@ import asyncpg
 
 from .identifiers import placed
 
-__all__ = ["sequence_warnings"]
-
 _TABLES: Final = ("consumer", "journal", "log", "message")
 
 # $1 schema, $2 tables. Returns those that the role may read, together with the sequence of their column `id`.

@@ -19,8 +19,6 @@ from streamfw_postgres.errors import cannot_run
 
 from .settings import Session
 
-__all__ = ["AbandonedSessions"]
-
 log = logging.getLogger("streamfw.postgres")
 _LOOK_AGAIN: Final = 0.5  # seconds
 _ACTIVE: Final = """select pid, wait_event = 'SyncRep' from pg_catalog.pg_stat_activity

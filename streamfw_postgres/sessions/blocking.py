@@ -16,8 +16,6 @@ from streamfw.contracts.store.sql import in_thread
 from .login import KEEPALIVES, Login
 from .settings import Session
 
-__all__ = ["blocking_twin"]
-
 
 async def blocking_twin(session: Session, url: str, timeout: float) -> psycopg.Connection:
     """Connect like `session`, which has found the primary, the current password and any pooler. TLS is as in `url`."""

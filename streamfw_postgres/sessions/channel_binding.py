@@ -22,8 +22,6 @@ from streamfw_postgres.private import CHANNEL_BINDING
 
 from .hosts import parsed
 
-__all__ = ["connect_bound"]
-
 _private: Final[Any] = asyncpg
 _MECHANISM: Final = b"SCRAM-SHA-256-PLUS"
 _SASL = 10

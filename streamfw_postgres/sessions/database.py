@@ -42,7 +42,6 @@ from .settings import Session, open_session
 if TYPE_CHECKING:
     from streamfw_postgres.embedded.connecting import EmbeddedServer
 
-__all__ = ["EMBEDDED", "Database"]
 
 EMBEDDED = "postgres+embedded"
 """The URL scheme of an embedded server."""

@@ -6,8 +6,6 @@ import asyncio
 import time
 from collections.abc import Callable
 
-__all__ = ["Deadline"]
-
 _LATE = 0.25  # seconds by which a timer is late only if the loop was blocked, or the process suspended
 _EXTENSIONS = 3
 

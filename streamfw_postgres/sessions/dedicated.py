@@ -27,8 +27,6 @@ from streamfw_postgres.errors import DRIVER_ERRORS, breaks_connection, translate
 from .deadline import Deadline
 from .settings import Session, own_settings
 
-__all__ = ["Connector", "Cut", "DedicatedConnection", "PinnedConnection"]
-
 T = TypeVar("T")
 Connector = Callable[[str, Mapping[str, str]], Awaitable[Session]]
 """Connects for a purpose, with settings for the session. Raises `BrokerError`."""

@@ -30,8 +30,6 @@ from streamfw.brokerkit.leases.candidate import Candidate
 
 from .dedicated import DedicatedConnection
 
-__all__ = ["IDLE", "LeaderElection"]
-
 IDLE = {"idle_session_timeout": "15s"}
 # Seconds.
 TERM = 10.0

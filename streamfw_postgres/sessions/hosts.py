@@ -17,8 +17,6 @@ from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_postgres.errors import DRIVER_ERRORS, said, translated
 from streamfw_postgres.private import ASYNCPG
 
-__all__ = ["Hosts", "Place", "parsed"]
-
 T = TypeVar("T")
 Place: TypeAlias = Mapping[str, object]
 """The arguments of `asyncpg.connect` that choose one host."""

@@ -22,8 +22,6 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable
 
 from .hosts import Hosts
 
-__all__ = ["BINDINGS", "KEEPALIVES", "Login"]
-
 BINDINGS: Final = ("disable", "prefer", "require")
 KEEPALIVES: Final = {
     "keepalives": (socket.SOL_SOCKET, "SO_KEEPALIVE"),

@@ -11,8 +11,6 @@ from typing import Any, Final
 
 import asyncpg
 
-__all__ = ["LEAKS_CANCELLATIONS", "outlast_cancellation"]
-
 LEAKS_CANCELLATIONS: Final = asyncpg.__version__.startswith("0.31.")
 _LOOK: Final = 0.05  # seconds between two looks whether the connection has ended
 

@@ -24,8 +24,6 @@ from .dedicated import Connector
 from .settings import Isolation, Pooled
 from .silence import Mark, end_abandoned, end_if_silent, has_real_pid
 
-__all__ = ["HandlerPool", "end", "handed_on", "is_ended"]
-
 _WARM = 1.0  # seconds that a connection waits for the next transaction before asyncpg's pool gets it back
 _TICKS = 8  # per timeout
 

@@ -26,8 +26,6 @@ from streamfw.errors import BrokerRefused
 from .server import guard_of, identity_in
 from .settings import Session
 
-__all__ = ["PoolMode", "PoolerSession", "configure", "local", "shares_processes"]
-
 T = TypeVar("T")
 PoolMode = Literal["auto", "session", "transaction"]
 _ROUNDS = 6  # on a busy pooler, one round may see the same process by chance

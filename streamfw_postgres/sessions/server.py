@@ -9,8 +9,6 @@ import asyncpg
 
 from streamfw_postgres.errors import cannot_run
 
-__all__ = ["guard_of", "identity_in", "identity_of", "is_other_server"]
-
 # The path of a catalog has the oid of the database, and costs less than a look into pg_database.
 _IDENTITY: Final = (
     "pg_catalog.concat(extract(epoch from pg_catalog.pg_postmaster_start_time()), '@', "

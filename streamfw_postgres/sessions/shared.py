@@ -29,8 +29,6 @@ from .dedicated import Connector, DedicatedConnection
 from .pooler import configure, local
 from .settings import Session, own_settings
 
-__all__ = ["BorrowedConnection", "SessionPool", "SharedConnection"]
-
 T = TypeVar("T")
 _LOCK_TIMEOUT = "10"  # milliseconds
 _LINGER = 1.0  # seconds until an unused session beyond the size is closed

@@ -17,8 +17,6 @@ from streamfw.errors import BrokerRefused
 from .dedicated import Connector, DedicatedConnection
 from .settings import Pooled
 
-__all__ = ["Mark", "end_abandoned", "end_if_silent", "has_real_pid"]
-
 log = logging.getLogger("streamfw.postgres")
 # $1 pid, $2 seconds. No row: after a failover, the server has no such session, or a newer one with that number. The
 # state of another user's session is null.

@@ -20,17 +20,6 @@ from streamfw_postgres.sessions.settings import Isolation, Pooled
 
 from .scripts import literal
 
-__all__ = [
-    "BlockingPool",
-    "Pool",
-    "SyncPool",
-    "link_of",
-    "orm_watch",
-    "refuse_standby",
-    "require_same_database",
-    "warn_of_weaker_isolation",
-]
-
 logger = logging.getLogger("streamfw.postgres")
 
 T = TypeVar("T")

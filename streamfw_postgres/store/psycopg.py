@@ -17,8 +17,6 @@ from streamfw.contracts.store.sql import in_thread
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw_postgres.private import PSYCOPG, force_autocommit
 
-__all__ = ["PsycopgLink"]
-
 _PARAMETER: Final = re.compile(r"\$(\d+)")
 
 

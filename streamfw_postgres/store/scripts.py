@@ -14,8 +14,6 @@ from typing import Final, TypeAlias
 
 import asyncpg
 
-__all__ = ["Statement", "literal", "run_script"]
-
 Statement: TypeAlias = str | tuple[str, Sequence[object]]
 """SQL, or SQL with the values of its parameters."""
 _PARAMETER: Final = re.compile(r"\$(\d+)")

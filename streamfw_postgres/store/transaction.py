@@ -38,17 +38,6 @@ from streamfw_postgres.sessions.silence import has_real_pid
 from .lending import link_of, orm_watch, refuse_standby, require_same_database, warn_of_weaker_isolation
 from .scripts import Statement, run_script
 
-__all__ = [
-    "GUARD",
-    "OWN_ROLE",
-    "UNGUARD",
-    "PooledTransaction",
-    "PostgresUnit",
-    "Publisher",
-    "TransactionMarks",
-    "forget_transaction",
-]
-
 _ENDED: Final = (
     "Postgres: a handler's transaction was rolled back, or ended, within the handler: a statement of it failed and the "
     "handler went on (try it below a savepoint, db.transaction()), or it said commit or rollback itself"

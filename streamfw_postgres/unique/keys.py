@@ -32,8 +32,6 @@ from .tables import (
     WINDOWS_SQL,
 )
 
-__all__ = ["PostgresUniqueMessages", "UniqueKeys"]
-
 log = logging.getLogger("streamfw.postgres")
 SWEEP = 30.0  # seconds between two sweeps
 _REST = 0.05  # seconds between two pages of a sweep

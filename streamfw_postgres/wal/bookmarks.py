@@ -24,8 +24,6 @@ from .plans import LogServer, SlotPlan
 from .shards import Share
 from .slot_records import SlotRecord, SlotRecords
 
-__all__ = ["Bookmarks"]
-
 log = logging.getLogger("streamfw.postgres")
 _STORING: Final = 3.0  # seconds
 # $1 slot, $2 the keys to add.

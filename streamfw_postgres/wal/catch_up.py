@@ -23,8 +23,6 @@ from .change import COPY_PREFIX, WalMessages
 from .lineage import AWAITED_SLOTS_SQL, KEEPS_SLOTS
 from .plans import SlotPlan
 
-__all__ = ["catch_up"]
-
 log = logging.getLogger("streamfw.postgres")
 _AT_A_STOP: Final = 3.0  # seconds
 _PATIENT: Final = 100.0  # seconds

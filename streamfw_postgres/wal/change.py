@@ -11,8 +11,6 @@ import msgspec
 from streamfw.change import Operation
 from streamfw.contracts.following import MayFanOut
 
-__all__ = ["COPY_PREFIX", "MOST_SHARDS", "OPERATIONS", "LogSource", "Wal", "WalMessages"]
-
 OPERATIONS: Final = ("insert", "update", "delete", "truncate")
 COPY_PREFIX: Final = "streamfw.copy"
 """Of our own messages."""

@@ -17,8 +17,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .pgoutput import Column, Relation
 from .values import known_types, type_of
 
-__all__ = ["Columns", "names_today"]
-
 _TYPES: Final = """
 select oid, typtype::text, typbasetype, case when typcategory = 'A' then typelem else 0 end
 from pg_type where oid = any($1::oid[])"""

@@ -20,8 +20,6 @@ from .invalidation import refuse_lost
 from .plans import SlotPlan
 from .stream import ReplicationStream
 
-__all__ = ["SLOT_SQL", "Comparison"]
-
 _Row = TypeVar("_Row")
 SLOT_SQL: Final = """
 select coalesce(active_pid, 0), coalesce(confirmed_flush_lsn - '0/0'::pg_lsn, 0)::bigint, {}

@@ -26,8 +26,6 @@ from .plans import LogServer, SlotPlan
 from .slot_records import SlotRecord, SlotRecords
 from .table_copies import carry_through_recovery, carry_through_upgrade
 
-__all__ = ["Continuity", "carry_over", "forget", "unused_start"]
-
 # $1 slot. Its beginning, if it has never decoded a transaction. A slot has no other sign of its age. A crash also
 # clears the statistics, but then the slot begins before the end of the recovery. After a restart, only
 # the `Lineage` tells of that crash.

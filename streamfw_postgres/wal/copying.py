@@ -43,8 +43,6 @@ from .plans import LogServer, SlotPlan
 from .rows import key_of
 from .tables import Table, describe, lock, unseen_by
 
-__all__ = ["ORIGIN_SQL", "WRITERS_SQL", "Copier"]
-
 log = logging.getLogger("streamfw.postgres")
 _CHUNK: Final = 1000
 _BYTES: Final = 8 * 1024 * 1024  # of a chunk, before its last row

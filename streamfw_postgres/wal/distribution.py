@@ -20,8 +20,6 @@ from .plans import SlotPlan
 from .positions import Positions
 from .routes import Routes
 
-__all__ = ["Distribution"]
-
 log = logging.getLogger("streamfw.postgres")
 _ROOM: Final = 10_000  # changes that may wait for the workers of this process
 

@@ -13,8 +13,6 @@ from streamfw.message import Headers, Outgoing
 
 from .change import WalMessages
 
-__all__ = ["EmittedMessages", "packed", "unpacked"]
-
 _Packed = tuple[str, str | None, tuple[tuple[str, bytes | None], ...], bytes]
 _unpack: Final = msgspec.msgpack.Decoder(_Packed)
 

@@ -22,8 +22,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .invalidation import REASON_SQL, why_lost
 from .server_checks import FAILOVER_SLOTS, ServerFacts, facts_of
 
-__all__ = ["FailoverWatch"]
-
 log = logging.getLogger("streamfw.postgres")
 LOOK_EVERY = 60.0  # seconds. A standby synchronizes at least every 30
 _ASKING: Final = 3.0  # seconds for one standby

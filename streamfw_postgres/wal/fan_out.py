@@ -15,8 +15,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import LogSource, Wal
 
-__all__ = ["foremost_sibling", "hazards"]
-
 # $1 publication. A slot with a publication of its own name reads that one.
 _FOREMOST: Final = """
 select slot_name::text from pg_replication_slots

@@ -19,8 +19,6 @@ from .emitted import EmittedMessages, unpacked
 from .pgoutput import ChangedRow, LogicalMessage, Relation
 from .rows import RowDecoder, as_json, key_of
 
-__all__ = ["Feed", "WalDelivery"]
-
 log = logging.getLogger("streamfw.postgres")
 _NEW = ord("N")  # the change has no old row
 

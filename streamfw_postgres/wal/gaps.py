@@ -36,8 +36,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .slot_records import SlotRecords
 
-__all__ = ["Gap", "Gaps", "accept_gaps", "gap_sentence", "read_gaps"]
-
 log = logging.getLogger("streamfw.postgres")
 # $1 slot, $2 reasons with their times. A known reason keeps its time.
 _ADD: Final = """

@@ -37,17 +37,6 @@ from .publications import check_number
 from .setup import DROP_SLOT_SQL, Needs, needs_of
 from .slot_records import SlotRecords
 
-__all__ = [
-    "HANDOVERS",
-    "Handover",
-    "Retired",
-    "former_slots",
-    "mark_of",
-    "needs_with_surplus",
-    "surplus_plan",
-    "surplus_plans",
-]
-
 log = logging.getLogger("streamfw.postgres")
 HANDOVERS: Final = Part.read("shards")
 _READABLE: Final = """

@@ -13,8 +13,6 @@ import msgspec
 
 from .stream import ReplicationStream
 
-__all__ = ["History", "read_history"]
-
 
 class History(msgspec.Struct, frozen=True):
     """The timelines of a log, the oldest one first. `starts`: the position where each begins."""

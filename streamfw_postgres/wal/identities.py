@@ -15,8 +15,6 @@ import msgspec
 
 from streamfw.errors import BrokerRefused
 
-__all__ = ["GENERATED", "PUBLISH_GENERATED", "Entry", "Member", "advice", "gap", "prove_writes", "trees", "write_fault"]
-
 GENERATED: Final = 18
 """The first version that can publish generated columns, and demands it for those in a replica identity."""
 PUBLISH_GENERATED: Final = "publish_generated_columns = stored"

@@ -9,8 +9,6 @@ import asyncpg
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["REASON_SQL", "explained", "refuse_lost", "why_lost"]
-
 # Postgres 17 names the reason. Before, only a slot without its log lacks a position, and 16 has conflicts of a standby.
 REASON_SQL: Final = """coalesce(to_jsonb(s) ->> 'invalidation_reason', case
   when s.wal_status = 'lost' and s.restart_lsn is null then 'wal_removed'

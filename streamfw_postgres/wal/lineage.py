@@ -19,18 +19,6 @@ from streamfw_postgres.optional_facts import fetch_facts
 
 from .plans import LogServer, SlotPlan
 
-__all__ = [
-    "AWAITED_SLOTS_SQL",
-    "BOOKMARKED",
-    "KEEPS_SLOTS",
-    "TIMELINE_SQL",
-    "Lineage",
-    "Surroundings",
-    "is_from_upgrade",
-    "precedes_recovery",
-    "read_surroundings",
-]
-
 BOOKMARKED: Final = 0  # the version in a stored lineage that has a bookmark; see `bookmarks`
 KEEPS_SLOTS: Final = 17  # the first version whose slots pg_upgrade keeps
 TIMELINE_SQL: Final = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"

@@ -11,8 +11,6 @@ from .routes import Routes
 from .setup import SlotStatus, read_slots
 from .standby_lag import StandbyLag
 
-__all__ = ["SlotMonitor"]
-
 
 class SlotMonitor:
     """The facts for the health and the gauges of one slot."""

@@ -8,8 +8,6 @@ from typing import Final
 from .plans import LogServer
 from .setup import SlotStatus, read_slots
 
-__all__ = ["is_second_server", "left_on_primary", "left_sentence"]
-
 # A synced slot is the standby's copy of a failover slot.
 _OWN: Final = """
 select array(select slot_name::text from pg_replication_slots s

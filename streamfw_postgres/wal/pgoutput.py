@@ -17,19 +17,6 @@ from streamfw.errors import BrokerRefused
 
 from .values import ColumnType
 
-__all__ = [
-    "UNCHANGED",
-    "ChangedRow",
-    "Column",
-    "Commit",
-    "Decoder",
-    "LogicalMessage",
-    "Relation",
-    "Transaction",
-    "in_runs",
-    "packed_values",
-]
-
 _BEGIN: Final = struct.Struct("!xqqI").unpack_from
 _COMMIT: Final = struct.Struct("!xBqqq").unpack_from
 _HEAD: Final = struct.Struct("!BiBq16xBI")  # CopyData, XLogData, and five bytes, which every message of the log has

@@ -8,8 +8,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import LogSource, Wal
 
-__all__ = ["LogServer", "SlotPlan"]
-
 
 class LogServer(msgspec.Struct, frozen=True):
     """`primary` leads to the database in which the changes are made. `reader` leads to the server whose log is read,

@@ -20,8 +20,6 @@ from .history import History
 from .pgoutput import Event, Relation, Transaction
 from .progress import Progress
 
-__all__ = ["Positions"]
-
 _LONGEST_ID = 255  # bytes, in AMQP
 
 

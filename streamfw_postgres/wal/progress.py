@@ -17,8 +17,6 @@ import msgspec
 
 from .pgoutput import ChangedRow, LogicalMessage, Transaction
 
-__all__ = ["Bookmark", "Progress"]
-
 _MOST_RUNS: Final = 20_000  # bounds the memory behind a stuck change. Without a run, the bookmark is only earlier
 
 

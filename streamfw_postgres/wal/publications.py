@@ -22,21 +22,6 @@ from .plans import SlotPlan
 from .shards import filter_of, modulus_of, remainder_of
 from .tables import check_readable
 
-__all__ = [
-    "Review",
-    "check_number",
-    "has_had_slot",
-    "mend_writes",
-    "note_slot",
-    "number_of",
-    "publish",
-    "redivide",
-    "review",
-    "selects_nothing",
-    "shard_of",
-    "subscribed",
-]
-
 _OURS: Final = "Made by streamfw."
 _FRESH: Final = "Made by streamfw, and waiting for its first slot."
 _WRITES: Final = frozenset({"update", "delete"})

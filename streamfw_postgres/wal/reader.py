@@ -48,8 +48,6 @@ from .shards import Share
 from .standby_lag import StandbyLag
 from .stream import ReplicationStream
 
-__all__ = ["LogReader"]
-
 log = logging.getLogger("streamfw.postgres")
 _LOOK: Final = 0.2  # seconds between two looks at a slot that another process reads
 _STATUS: Final = 10.0  # seconds between two looks at the log that is kept for us

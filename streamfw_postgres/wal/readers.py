@@ -39,7 +39,6 @@ from .values import SESSION
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
 
-__all__ = ["LogReaders"]
 
 log = logging.getLogger("streamfw.postgres")
 _SILENT: Final = 10.0  # seconds without a sign of the other side, on both sides

@@ -24,8 +24,6 @@ from .pgoutput import UNCHANGED, ChangedRow, Relation, packed_values
 from .server_checks import AS_STANDBY
 from .tables import Table, describe, lock, texts_of, unseen_by
 
-__all__ = ["Reselector"]
-
 _LOOK: Final = 0.02  # seconds between two looks at a commit that is not visible yet
 # The second value says that commits wait for a reader of ours.
 _SNAPSHOT: Final = """

@@ -36,8 +36,6 @@ from .setup import DROP_SLOT_SQL, create, needs_of, plans_of, read_slots
 from .slot_records import SlotRecords
 from .table_copies import USABLE_SQL
 
-__all__ = ["reshard"]
-
 log = logging.getLogger("streamfw.postgres")
 _PATIENCE: Final = 600.0  # seconds for open transactions
 _SLOW: Final = 5.0  # seconds of that until a warning

@@ -30,8 +30,6 @@ from .reselect import Reselector
 from .slot_records import RECORD
 from .tables import describe
 
-__all__ = ["Routes"]
-
 log = logging.getLogger("streamfw.postgres")
 _KEY: Final = ord("K")  # the change has an old key
 _FIRST: Final = 8  # changes that are completed together before their size is known

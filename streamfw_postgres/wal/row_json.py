@@ -17,8 +17,6 @@ import msgspec
 from .pgoutput import UNCHANGED, ChangedRow, Relation
 from .values import Writer, text_json
 
-__all__ = ["JsonColumn", "RowJson", "committed_at", "json_object", "literal"]
-
 _LENGTH: Final = struct.Struct("!i").unpack_from
 _TEXT: Final = 116
 _encode: Final = msgspec.json.encode

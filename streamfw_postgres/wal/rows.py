@@ -26,8 +26,6 @@ from .pgoutput import UNCHANGED, ChangedRow, Relation
 from .row_json import RowJson
 from .values import ColumnType, Converter
 
-__all__ = ["PerRelation", "RowDecoder", "as_json", "key_of"]
-
 log = logging.getLogger("streamfw.postgres")
 _LENGTH: Final = struct.Struct("!i").unpack_from
 _TEXT = 116

@@ -14,8 +14,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .plans import LogServer, SlotPlan
 
-__all__ = ["AS_STANDBY", "FAILOVER_SLOTS", "ServerFacts", "check_failover", "check_servers", "facts_of"]
-
 AS_STANDBY: Final = (
     "synchronous_standby_names has '*', so the reader of the log counts as a synchronous standby. Commits may wait for "
     "its handlers, and reach no real standby: list the standbys by name"

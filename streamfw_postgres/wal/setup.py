@@ -24,16 +24,6 @@ from .plans import LogServer, SlotPlan
 from .publications import Review, note_slot, publish, review
 from .server_checks import check_failover, check_servers, facts_of
 
-__all__ = [
-    "DROP_SLOT_SQL",
-    "Needs",
-    "SlotStatus",
-    "create",
-    "needs_of",
-    "plans_of",
-    "read_slots",
-]
-
 log = logging.getLogger("streamfw.postgres")
 _SLOT: Final = """
 select plugin, database = current_database(), confirmed_flush_lsn is not null,

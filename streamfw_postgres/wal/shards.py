@@ -31,8 +31,6 @@ from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-__all__ = ["Share", "filter_of", "modulus_of", "remainder_of"]
-
 _SPACE: Final = 0x57A1  # our first number of two in the advisory locks
 _LOOK: Final = 0.5  # seconds between two looks at the other processes
 _OWN: Final = "select pg_try_advisory_lock($1, $2)"

@@ -19,8 +19,6 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .lineage import Lineage
 from .progress import Bookmark
 
-__all__ = ["RECORD", "SLOTS", "SlotRecord", "SlotRecords"]
-
 log = logging.getLogger("streamfw.postgres")
 RECORD: Final = "slot_record"
 SLOTS: Final = Part.read("slots")

@@ -22,8 +22,6 @@ from .feed import Feed, WalDelivery
 from .reader import LogReader
 from .rows import RowDecoder
 
-__all__ = ["WalSource"]
-
 _HEAD_START: Final = 0.1  # seconds that a change is left to the processes that this one follows
 
 

@@ -23,8 +23,6 @@ from .gaps import Gaps
 from .lineage import AWAITED_SLOTS_SQL, TIMELINE_SQL
 from .plans import LogServer, SlotPlan
 
-__all__ = ["StandbyLag", "absent_standbys"]
-
 # $1 tables. The server counts their rows some seconds after a commit. A truncation gives a table another file.
 _SAMPLE: Final = """
 select (pg_current_wal_lsn() - '0/0')::bigint, pg_postmaster_start_time()::text, now::text,

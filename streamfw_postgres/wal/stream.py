@@ -29,8 +29,6 @@ from streamfw_postgres.errors import translated
 
 from .pgoutput import Decoder, Event
 
-__all__ = ["ReplicationStream"]
-
 _INT: Final = struct.Struct("!i").unpack_from
 _LONG: Final = struct.Struct("!q").unpack_from
 _STATUS: Final = struct.Struct("!cqqqqB").pack

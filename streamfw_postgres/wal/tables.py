@@ -19,8 +19,6 @@ from .change import Wal
 from .identities import GENERATED
 from .pgoutput import Column, Relation
 
-__all__ = ["Table", "check_readable", "describe", "lock", "texts_of", "unseen_by"]
-
 _XIDS: Final = 2**32
 _NAME: Final = """
 select case relkind when 'r' then 'only ' else '' end || oid::regclass::text from pg_class where oid = $1"""

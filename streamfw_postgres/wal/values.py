@@ -20,23 +20,6 @@ import msgspec
 
 from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value, takes_text
 
-__all__ = [
-    "SESSION",
-    "TEXT",
-    "ColumnType",
-    "Converter",
-    "Writer",
-    "amount",
-    "array_json",
-    "base64_of",
-    "float_json",
-    "hstore",
-    "known_types",
-    "microseconds_of",
-    "text_json",
-    "type_of",
-]
-
 SESSION: Final = {
     "datestyle": "ISO",
     "intervalstyle": "iso_8601",

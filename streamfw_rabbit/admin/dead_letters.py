@@ -55,7 +55,6 @@ from streamfw_rabbit.topology.declarations import group_queue, has_exchange, is_
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage
 
-__all__ = ["RabbitDeadLetters", "adopt", "try_adopting"]
 
 log = logging.getLogger("streamfw.rabbit")
 T = TypeVar("T")

@@ -11,8 +11,6 @@ from streamfw_rabbit.errors import NotFound
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import ladders_of, plan_of
 
-__all__ = ["count_delayed", "queue_name", "read_queues", "status_of"]
-
 
 def queue_name(subscription: Subscription, settings: Settings) -> str:
     """Return the name of a subscription's queue. Without a group, it is that of dead letters without a subscriber."""

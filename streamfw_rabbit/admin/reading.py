@@ -25,7 +25,6 @@ from .dead_letters import Table, Taken, message_of
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage
 
-__all__ = ["lacks_get", "only_for_its_consumer", "peek_ordered", "reading"]
 
 _SILENCE: Final = 1.0  # seconds without a message, after which a consumer asks whether any are left
 _LOCKED: Final = 405

@@ -10,8 +10,6 @@ from streamfw_rabbit.errors import DRIVER_ERRORS, translated
 
 from .connecting import ConnectionOptions
 
-__all__ = ["connect"]
-
 
 async def connect(options: ConnectionOptions) -> aio_pika.Connection:
     """Connect to the first host that accepts us. Raises the `BrokerError` of the last one."""

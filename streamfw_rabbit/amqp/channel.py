@@ -40,24 +40,6 @@ from streamfw_rabbit.errors import Closed
 
 from . import field_tables as _tables
 
-__all__ = [
-    "NACKED",
-    "OPEN",
-    "SEQUENCE_HEADER",
-    "Answer",
-    "Channel",
-    "ChannelCounters",
-    "FieldTable",
-    "FieldValue",
-    "Nacked",
-    "Open",
-    "Properties",
-    "RawDelivery",
-    "Receipts",
-    "Returned",
-    "Transport",
-]
-
 Transport: TypeAlias = Literal["aiormq", "fast"]
 
 _Scalar: TypeAlias = "bool | int | float | Decimal | str | bytes | bytearray | datetime | None"

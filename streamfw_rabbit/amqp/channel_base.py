@@ -21,8 +21,6 @@ from . import frame_writer as _frames
 from . import properties as _content
 from .channel import NACKED, OPEN, ChannelCounters, FieldTable, Properties, RawDelivery, Receipts, Returned, Transport
 
-__all__ = ["BaseChannel", "finished", "told"]
-
 T = TypeVar("T")
 log = logging.getLogger("streamfw.rabbit")
 _channel_ids: Final = itertools.count(1)

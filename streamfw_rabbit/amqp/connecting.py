@@ -26,8 +26,6 @@ from .quiet_connection import QuietConnection
 from .renewal import keep_renewing
 from .transport import SocketFactory
 
-__all__ = ["ConnectionOptions", "connect"]
-
 mend_pamqp()
 
 

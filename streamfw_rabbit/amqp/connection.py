@@ -27,8 +27,6 @@ from .channel_base import BaseChannel, finished, told
 from .declaring_channel import DeclaringChannel
 from .transport import SocketFactory
 
-__all__ = ["ServerConnection", "WriteQueue"]
-
 log = logging.getLogger("streamfw.rabbit")
 _L = TypeVar("_L", bound=aiormq.Channel)
 

@@ -19,8 +19,6 @@ from streamfw.contracts.supervisor import Supervisor
 
 from .channel_base import finished
 
-__all__ = ["DeclaringChannel"]
-
 
 class DeclaringChannel(aiormq.Channel):
     """An aiormq channel that can read many messages at once. `out`: the delivery tags of messages that were read and

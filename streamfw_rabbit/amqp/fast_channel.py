@@ -32,8 +32,6 @@ from .channel_base import BaseChannel, told
 from .connection import ServerConnection
 from .transport import SocketFactory, SocketProtocol
 
-__all__ = ["FastChannel", "FastConnection", "FastSocketFactory", "is_available"]
-
 _HEARTBEAT_EVERY: Final = 1.0
 
 

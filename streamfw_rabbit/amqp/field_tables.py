@@ -20,19 +20,6 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final
 
-__all__ = [
-    "ENTRY_SIZE",
-    "SEQUENCE_HEADER",
-    "decode_table",
-    "encode_table",
-    "escaped",
-    "seconds",
-    "sequence",
-    "sequence_entry",
-    "short_string",
-    "without_sequence",
-]
-
 SEQUENCE_HEADER: Final = "x-streamfw-seq"
 
 # Fixed-size types: their format and size.

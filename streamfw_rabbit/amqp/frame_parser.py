@@ -25,16 +25,6 @@ from . import properties as _content
 from .channel import Properties, RawDelivery, Returned
 from .frame_writer import OVERHEAD
 
-__all__ = [
-    "HEARTBEAT",
-    "FastDelivery",
-    "Parser",
-    "Sink",
-    "Watched",
-    "connection_close",
-    "methods",
-]
-
 HEARTBEAT: Final = b"\x08\0\0\0\0\0\0\xce"
 
 CONNECTION_CLOSE, CONNECTION_CLOSE_OK, BLOCKED, UNBLOCKED = (bytes((0, 10, 0, n)) for n in (50, 51, 60, 61))

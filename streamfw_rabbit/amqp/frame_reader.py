@@ -21,8 +21,6 @@ from pamqp.header import ContentHeader
 from . import properties as _content
 from .channel import Properties
 
-__all__ = ["DamagedHeader", "FrameReader", "properties_of"]
-
 _START: Final = struct.Struct(">BHI")
 _HEADER: Final = struct.Struct(">HHQ")
 _METHOD: Final = struct.Struct(">HH")

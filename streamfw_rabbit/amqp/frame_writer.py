@@ -10,18 +10,6 @@ from . import field_tables as _tables
 from . import properties as _content
 from .channel import Properties
 
-__all__ = [
-    "END",
-    "OVERHEAD",
-    "DoesNotFit",
-    "ack_frame",
-    "fits",
-    "nack_frame",
-    "plain_frames",
-    "publish_frames",
-    "reject_frame",
-]
-
 END: Final = b"\xce"
 # A frame has eight bytes besides its payload.
 OVERHEAD: Final = 8

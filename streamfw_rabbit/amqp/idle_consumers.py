@@ -28,8 +28,6 @@ from streamfw_rabbit.errors import AccessRefused, NotFound
 from .connecting import ConnectionOptions
 from .supervisor import ConnectionSupervisor
 
-__all__ = ["IdleConsumers", "idle_consumers"]
-
 # Descriptors of AMQP 1.0, from its parts 2.7, 2.8, 3.5 and 5.3.
 _OPEN = 0x10
 _BEGIN = 0x11

@@ -28,8 +28,6 @@ from .field_tables import sequence as sequence_in
 from .frame_reader import DamagedHeader, properties_of
 from .properties import header_table
 
-__all__ = ["LibraryChannel", "LibraryConnection", "LibraryDelivery"]
-
 
 class LibraryDelivery(RawDelivery):
     """A frame that pamqp has decoded, with our names."""

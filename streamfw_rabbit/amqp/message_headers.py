@@ -41,30 +41,6 @@ from streamfw.message import (
 
 from .channel import FieldValue, Properties
 
-__all__ = [
-    "ATTEMPT",
-    "CC",
-    "FROM",
-    "KEY",
-    "LEFT",
-    "LETTER_FROM",
-    "as_bytes",
-    "copied",
-    "detour_header",
-    "first_route",
-    "is_reserved",
-    "key_of",
-    "malformed",
-    "properties_of",
-    "put_aside_by",
-    "routes_before_detours",
-    "stored_route",
-    "times_returned",
-    "told_by_server",
-    "visible_headers",
-    "with_expiration",
-]
-
 KEY: Final = "x-streamfw-key"
 """The message's key."""
 ATTEMPT: Final = "x-streamfw-attempt"

@@ -7,8 +7,6 @@ import struct
 
 from pamqp import constants, encode
 
-__all__ = ["mend_pamqp"]
-
 
 def mend_pamqp() -> None:
     """Let pamqp 3 write what it would refuse and pamqp 4 writes. Does nothing to pamqp 4."""

@@ -15,8 +15,6 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 from . import field_tables as _tables
 from .channel import FieldValue, Properties
 
-__all__ = ["LibraryProperties", "decode", "encode", "from_library", "header_table"]
-
 # Flag, name and type: short string, octet, timestamp or table.
 _BITS: Final = (
     (0x8000, "content_type", "s"),

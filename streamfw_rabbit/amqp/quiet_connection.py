@@ -20,8 +20,6 @@ from streamfw_rabbit.errors import DRIVER_ERRORS
 
 from .frame_reader import FrameReader
 
-__all__ = ["QuietConnection"]
-
 
 class QuietConnection(aiormq.Connection):
     """One of our connections. An unexpected error of its reader ends it, and `owner` reports that error."""

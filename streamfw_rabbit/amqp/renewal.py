@@ -12,8 +12,6 @@ from streamfw_rabbit.errors import DRIVER_ERRORS
 
 from .connection import ServerConnection
 
-__all__ = ["keep_renewing"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 

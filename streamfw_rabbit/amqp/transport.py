@@ -17,8 +17,6 @@ from streamfw.brokerkit.keepalive import keep_alive
 from . import frame_parser as _wire
 from .channel_base import told
 
-__all__ = ["SocketFactory", "SocketProtocol"]
-
 
 class SocketProtocol(asyncio.StreamReaderProtocol):
     """asyncio's stream protocol, which also notes when data arrived.

@@ -21,8 +21,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeAlias
 
-__all__ = ["DeliveryTags", "Frames"]
-
 Frames: TypeAlias = "list[tuple[int, bool]]"
 """Tags to acknowledge, in order. True: including all tags before it."""
 

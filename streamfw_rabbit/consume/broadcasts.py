@@ -17,8 +17,6 @@ from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 
 from .delivery import maker_of
 
-__all__ = ["BroadcastSource"]
-
 
 class BroadcastSource(Source):
     """See `Broadcasts.open_broadcast`. It owns `channel`."""

@@ -46,8 +46,6 @@ from .notebook import Note, Notebook
 from .retry_later import RetryLater
 from .unsettled import UnsettledDeliveries
 
-__all__ = ["Congestion"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _TICK: Final = 0.2  # seconds between two looks; a message that was here two looks ago has waited too long

@@ -51,8 +51,6 @@ from streamfw_rabbit.topology.server_versions import KEEPS_DISPLACED
 
 from .consumer_timeout import LIFTED_TIMEOUT
 
-__all__ = ["Consumer", "Window", "may_be_ours", "try_on_own_connection"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _INTERNAL_ERROR: Final = 541

@@ -23,8 +23,6 @@ from typing import Final
 
 from streamfw_rabbit.errors import Closed, PreconditionFailed
 
-__all__ = ["LIFTED_TIMEOUT", "LOOKS", "ConsumerTimeout", "TimeoutClock", "refuses_lifting", "timeout_in"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 LOOKS = 32

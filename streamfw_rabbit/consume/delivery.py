@@ -23,8 +23,6 @@ from streamfw_rabbit.amqp.message_headers import (
 from streamfw_rabbit.topology.queue import KeyFrom
 from streamfw_rabbit.topology.retry_queues import Ladder
 
-__all__ = ["Make", "RabbitDelivery", "left_of", "maker_of", "returns_of"]
-
 
 class RabbitDelivery(Delivery, gc=False, kw_only=True):
     """A delivery of RabbitMQ. Its `tag` is only valid on the channel with this `channel_id`."""

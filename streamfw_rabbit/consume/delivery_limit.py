@@ -11,8 +11,6 @@ from streamfw_rabbit.topology.declarations import Plan
 
 from .delivery import RabbitDelivery, returns_of
 
-__all__ = ["warn_of_limit"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 

@@ -23,8 +23,6 @@ from streamfw_rabbit.settings import Settings
 
 from .delivery import maker_of
 
-__all__ = ["ReplySource"]
-
 
 class ReplySource(Source):
     """The reply inbox at `address`. Requests that name it as their reply address are published on its channel."""

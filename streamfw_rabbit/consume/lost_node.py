@@ -26,8 +26,6 @@ from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS, Version
 
 from .unsettled import UnsettledDeliveries
 
-__all__ = ["LostNodeWatch"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _DEFAULT_WAIT: Final = 60_000  # milliseconds; AMQP shows neither the server's setting nor a policy

@@ -34,8 +34,6 @@ from streamfw_rabbit.topology.retry_queues import Ladder
 
 from .consumer import may_be_ours
 
-__all__ = ["Note", "Notebook"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _PATIENCE: Final = 3.0  # seconds that messages wait for a write, for the lock, and for the pages

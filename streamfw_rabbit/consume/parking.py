@@ -28,8 +28,6 @@ from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
 
 from .acknowledgements import Frames
 
-__all__ = ["Parking", "can_park"]
-
 _PAUSE: Final = 0.05  # seconds between two commits while deliveries are parked
 _ANSWER: Final = 2.0  # seconds for the server to answer
 

@@ -16,8 +16,6 @@ from streamfw_rabbit.topology.upkeep import Routes, Upkeep
 
 from .consumer import may_be_ours, try_on_own_connection
 
-__all__ = ["QueueSetup"]
-
 
 class QueueSetup:
     """What a source needs on the server, whichever channel it uses. `ladder`: its retry queues, if it has any."""

@@ -37,8 +37,6 @@ from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_cond
 from .delivery import RabbitDelivery, returns_of
 from .notebook import Note, Notebook
 
-__all__ = ["Recovery", "name_of"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _LOOK: Final = 0.05  # seconds without a settlement until delivered messages may be waiting for a limit

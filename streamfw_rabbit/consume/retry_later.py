@@ -34,8 +34,6 @@ from streamfw_rabbit.topology.retry_queues import LEVELS, LONGEST, Ladder, match
 
 from .delivery import RabbitDelivery, left_of
 
-__all__ = ["RetryLater"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _REST: Final = 5.0  # seconds after a failure, in which retries stay in the process without a try

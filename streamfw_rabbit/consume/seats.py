@@ -8,8 +8,6 @@ from typing import Final, Protocol
 from streamfw.errors import BrokerRefused
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 
-__all__ = ["Seats"]
-
 _SPARE: Final = 8  # one in so many channels, and at least one, stays free for declarations
 
 

@@ -65,8 +65,6 @@ from .retry_later import RetryLater
 from .standstill import Standstill
 from .unsettled import UnsettledDeliveries
 
-__all__ = ["RabbitSource"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _Phase: TypeAlias = Literal["running", "stopped", "closed"]

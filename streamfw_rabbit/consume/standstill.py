@@ -19,8 +19,6 @@ from streamfw.contracts.supervisor import DONE, Pause, Supervisor
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.settings import Settings
 
-__all__ = ["Standstill"]
-
 # In heartbeat intervals. The server waits for two, and our last heartbeat may be half an interval old.
 _SURE: Final = 1.25
 _TICK: Final = 0.25

@@ -23,8 +23,6 @@ from .delivery import RabbitDelivery
 from .parking import Parking, can_park
 from .recovery import Recovery
 
-__all__ = ["UnsettledDeliveries"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _GAP: Final = 0.05  # seconds that a gap may hold back acknowledgements

@@ -25,8 +25,6 @@ from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone, Closed
 from streamfw_rabbit.settings import Settings
 
-__all__ = ["ConfirmChannel", "NotSent"]
-
 _PACE: Final = 0.05  # seconds between two attempts to open a channel
 _LOOK: Final = 0.25  # seconds between two checks for expired publishes
 _FEW: Final = 1000  # finished groups that may stay in the list before it is cleaned up

@@ -17,8 +17,6 @@ from streamfw_rabbit.amqp.message_headers import LETTER_FROM, as_bytes, detour_h
 
 from .routing import failure
 
-__all__ = ["Original", "keep_properties", "routing_keys", "unrouted"]
-
 _REMEDY: Final = (
     "Bind a queue to it for one of these keys, or state the key that the queue's dead letters have: "
     "RabbitQueue(.., arguments={'x-dead-letter-routing-key': '..'}). Or name the queue of the letters as dead_letter="

@@ -41,8 +41,6 @@ from .refusals import is_refused, refused
 from .reply_addresses import ReplyAddresses
 from .routing import REPLY_TO, Route, Routing, failure
 
-__all__ = ["RabbitPublisher"]
-
 _TOO_LATE: Final = "publish_timeout passed before it could be sent"
 _NOT_SENT: Final = (PublishError, NotSent, ChannelGone, BrokerClosed, ValueError, TypeError)
 _SIZE: Final = re.compile(r"message size (\d+) is larger than configured max size (\d+)")

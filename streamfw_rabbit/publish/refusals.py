@@ -9,8 +9,6 @@ from streamfw.errors import Rejected
 from streamfw.message import Outgoing
 from streamfw_rabbit.errors import AccessRefused, Closed, is_fatal
 
-__all__ = ["is_refused", "refused"]
-
 # RabbitMQ names the vhost behind the exchange, and LavinMQ does not.
 _REFUSED: Final = re.compile(r"to (?:topic '(?P<key>.*)' in )?exchange '(?P<exchange>[^']*)'", re.DOTALL)
 

@@ -22,8 +22,6 @@ from streamfw_rabbit.settings import Settings, connection_options
 from .confirm_channel import ConfirmChannel
 from .refusals import is_refused, refused
 
-__all__ = ["ReplyAddresses"]
-
 _INTERNAL_ERROR: Final = 541
 _KNOWN: Final = 10_000  # limit of remembered addresses
 

@@ -37,8 +37,6 @@ from streamfw_rabbit.topology.queue import EXCHANGE_NAME, name_mistake
 from streamfw_rabbit.topology.retry_queues import LONGEST, Ladder
 from streamfw_rabbit.topology.server_versions import GUARDED_LOOKUPS
 
-__all__ = ["REPLY_TO", "Route", "Routing", "failure"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 REPLY_TO: Final = "amq.rabbitmq.reply-to"

@@ -20,8 +20,6 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-__all__ = ["Seen", "StreamIdentity", "Trail"]
-
 _SIZE: Final = 16  # bytes of the hash
 
 

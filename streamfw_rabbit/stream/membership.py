@@ -42,8 +42,6 @@ from .reader import Reader, Survey, survey
 from .resuming import ResumePoint
 from .stream import WINDOW_LIMIT, Reading, Start, Stream, StreamDelivery, lock_name, stream_plan
 
-__all__ = ["GroupMembership"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 STORE_EVERY: Final = 0.2  # seconds

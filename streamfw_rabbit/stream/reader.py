@@ -33,8 +33,6 @@ from streamfw_rabbit.errors import ChannelGone, Closed, NotFound
 
 from .stream import LOCK_TAG, OFFSET, Start
 
-__all__ = ["Reader", "Survey", "survey"]
-
 _EMPTY: Final = 0.25  # seconds without an answer until a stream that looks empty counts as empty
 _WHOLE: Final = 10_000  # more than the number of messages in a chunk
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # AMQP has no earlier times

@@ -19,8 +19,6 @@ from typing import Literal, TypeAlias
 
 from .identity import Seen, StreamIdentity
 
-__all__ = ["ResumePoint", "Verdict"]
-
 Verdict: TypeAlias = Literal["open", "well", "another", "no telling"]
 
 

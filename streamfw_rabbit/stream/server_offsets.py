@@ -36,7 +36,6 @@ from streamfw_rabbit.private import RSTREAM
 if TYPE_CHECKING:
     from rstream.client import Client
 
-__all__ = ["ServerOffsets"]
 
 log = logging.getLogger("streamfw.rabbit")
 

@@ -54,8 +54,6 @@ from .stream import (
     stream_plan,
 )
 
-__all__ = ["StreamSource"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 STORE_AFTER: Final = 5000  # settled messages

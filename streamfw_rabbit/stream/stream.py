@@ -24,23 +24,6 @@ from streamfw_rabbit.topology.server_versions import argument_mistakes
 
 from .identity import Seen, StreamIdentity, Trail
 
-__all__ = [
-    "LOCK_TAG",
-    "OFFSET",
-    "Make",
-    "Reading",
-    "Start",
-    "Stream",
-    "StreamDelivery",
-    "capabilities_of_stream",
-    "has_notes",
-    "lock_name",
-    "maker_of",
-    "start_of",
-    "stream_mistakes",
-    "stream_plan",
-]
-
 OFFSET: Final = "x-stream-offset"
 """Header with a message's offset, and the consumer's argument that says where to start."""
 LOCK_TAG: Final = "reader"

@@ -20,8 +20,6 @@ from streamfw_rabbit.amqp.message_headers import properties_of
 
 from .exchange import Binding, Exchange
 
-__all__ = ["routes_of"]
-
 _Takes: TypeAlias = Callable[[str, Mapping[str, FieldValue]], bool]
 """Returns whether a binding accepts a message with this routing key and header table."""
 

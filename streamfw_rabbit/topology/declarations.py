@@ -37,32 +37,6 @@ from .queue import EXCHANGE_NAME, RabbitQueue, name_mistake
 from .retry_queues import LEVELS, RETRY, Ladder
 from .server_versions import ACTIVE_BY_PRIORITY, QUORUM_PRIORITIES, Version, require, require_arguments
 
-__all__ = [
-    "Plan",
-    "declare",
-    "declare_exchange",
-    "declare_kept",
-    "declared",
-    "declares",
-    "delays_of",
-    "delete",
-    "exchanges_of",
-    "group_queue",
-    "has_exchange",
-    "is_group_queue",
-    "is_kept",
-    "is_missing",
-    "ladders_of",
-    "mark_of",
-    "missing_exchanges",
-    "plain_mistakes",
-    "plan_of",
-    "plan_warnings",
-    "queue_ladder",
-    "renew_routes",
-    "retries",
-]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _TYPE: Final = "x-queue-type"

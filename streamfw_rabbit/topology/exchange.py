@@ -10,8 +10,6 @@ import msgspec
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.settings import Declare
 
-__all__ = ["Binding", "Exchange"]
-
 
 class Exchange(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """An exchange: ``Exchange("events", "topic")``.

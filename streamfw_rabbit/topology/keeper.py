@@ -27,8 +27,6 @@ from streamfw_rabbit.errors import NotFound
 from .declarations import Plan, declare_kept, ladders_of
 from .retry_queues import Ladder
 
-__all__ = ["QueueKeeper", "remedy_for_broken"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 _LOOK: Final = 1.0  # seconds between two checks of the consumers

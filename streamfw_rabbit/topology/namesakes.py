@@ -12,8 +12,6 @@ from streamfw_rabbit.errors import ChannelGone
 
 from .declarations import Plan, has_exchange, is_group_queue
 
-__all__ = ["publisher_warning", "subscriber_warning"]
-
 _LOCKED = 405  # the queue is exclusive to another connection
 
 

@@ -18,8 +18,6 @@ from .bindings import routes_of
 from .exchange import Binding, Exchange
 from .server_versions import argument_mistakes
 
-__all__ = ["QueueType", "RabbitQueue", "binding_mistakes", "name_mistake"]
-
 QueueType: TypeAlias = Literal["quorum", "classic"]
 Overflow: TypeAlias = Literal["drop-head", "reject-publish", "reject-publish-dlx"]
 Strategy: TypeAlias = Literal["at-least-once", "at-most-once"]

@@ -37,8 +37,6 @@ from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, NotFound
 
-__all__ = ["LONGEST", "RETRY", "Ladder", "digits_of", "matches_a_rung"]
-
 RETRY: Final = "retry"
 """Suffix of a retry ladder behind the name of its queue."""
 LEVELS: Final = 23  # 2**22 seconds is the longest TTL of a queue (32 bits of milliseconds)

@@ -12,21 +12,6 @@ from typing import Final, TypeAlias
 from streamfw.brokerkit.option_errors import near
 from streamfw.errors import BrokerRefused
 
-__all__ = [
-    "ACTIVE_BY_PRIORITY",
-    "GUARDED_LOOKUPS",
-    "KEEPS_DISPLACED",
-    "OLDEST",
-    "QUEUE_ARGUMENTS",
-    "QUORUM_PRIORITIES",
-    "QUORUM_TIMEOUTS",
-    "Version",
-    "argument_mistakes",
-    "require",
-    "require_arguments",
-    "shown",
-]
-
 Version: TypeAlias = "tuple[int, ...]"
 
 OLDEST: Final[Version] = (3, 10)

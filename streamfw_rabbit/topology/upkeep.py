@@ -26,8 +26,6 @@ from streamfw_rabbit.errors import NotFound, TopologyMismatch
 
 from .declarations import Plan, declare, declares, exchanges_of, ladders_of, missing_exchanges, renew_routes
 
-__all__ = ["Routes", "Upkeep"]
-
 log = logging.getLogger("streamfw.rabbit")
 
 EVERY: Final = 10.0  # seconds between two rounds, at most

@@ -9,8 +9,6 @@ from streamfw_redis.client import Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
 from streamfw_redis.layout import message_of, raw, script_keys
 
-__all__ = ["claimed"]
-
 _MOST: Final = 200  # entries of one reading, because the server copies their bodies and does nothing else meanwhile
 # Argument: the limit. Returns for each entry its id, its fields with an empty body, and its count of deliveries.
 _LIST: Final = Script(

@@ -15,8 +15,6 @@ from streamfw_redis.layout import fields_of, group_keys, message_of, raw
 
 from .queues import entries
 
-__all__ = ["RedisDeadLetters"]
-
 # Moves a letter to its group's own stream. Returns 1, 0 if the letter is gone, or nil if the group is.
 _REQUEUE: Final = Script(
     """

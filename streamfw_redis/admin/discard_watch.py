@@ -12,8 +12,6 @@ from streamfw_redis.client import Client
 from streamfw_redis.consume.source import StreamSource
 from streamfw_redis.layout import group_keys
 
-__all__ = ["NOTICE", "discarded_key", "watch_discards"]
-
 _EVERY: Final = 0.5  # seconds between two looks, while a retry waits in the process
 NOTICE: Final = 2.0
 """Seconds within which a process drops a removed entry."""

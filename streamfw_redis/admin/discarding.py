@@ -25,8 +25,6 @@ from streamfw_redis.layout import LATER, content_of, fields_of, group_keys, mess
 from .discard_watch import NOTICE, discarded_key
 from .queues import entries
 
-__all__ = ["GroupRemoval"]
-
 _PAGE: Final = 200  # entries of one script, during which the server does nothing else
 _SEARCHED: Final = 100_000  # unread entries among which one is looked for, because those before it become pending
 

@@ -17,8 +17,6 @@ from streamfw_redis.client import Client
 from streamfw_redis.layout import name_mistake, raw, text
 from streamfw_redis.slots import hashed_part
 
-__all__ = ["OutsideStreams"]
-
 _log = logging.getLogger("streamfw.redis")
 _MOST: Final = 100  # names that are looked up, because each takes a connection
 

@@ -12,8 +12,6 @@ from streamfw_redis.client import Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
 from streamfw_redis.layout import message_of, name_mistake, raw, script_keys, text
 
-__all__ = ["entries", "peek", "queues", "status_of", "withdraw"]
-
 CHANNEL: Final = "(channel)"
 """What `queues` shows as the group of a channel."""
 _PAGE: Final = 100

@@ -10,8 +10,6 @@ from streamfw_redis.client import Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
 from streamfw_redis.layout import ATTEMPTS, content_of, raw, script_keys, text
 
-__all__ = ["retries", "retry_now"]
-
 # A group also has its own copy of a delayed message that another group has discarded.
 _RETRY_LUA: Final = f"""{GROUP_LUA}
 local function is_retry(fields)

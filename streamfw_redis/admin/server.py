@@ -9,8 +9,6 @@ from streamfw_redis.client import Client
 from streamfw_redis.errors import IN_CLUSTER, TOO_OLD
 from streamfw_redis.layout import text
 
-__all__ = ["data_warnings", "require_usable"]
-
 
 async def require_usable(client: Client) -> None:
     """Raise `BrokerRefused` for an old server, and for a sentinel or a cluster that the URL does not call so."""

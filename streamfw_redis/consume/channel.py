@@ -25,8 +25,6 @@ from streamfw_redis.client import Client, Script
 from streamfw_redis.layout import Content, content_of, opened, raw
 from streamfw_redis.wire import Socket, pack
 
-__all__ = ["Channel", "ChannelSource"]
-
 _AHEAD: Final = 1000  # messages that are read before they are fetched; later ones wait in the server's buffer
 # Marks a channel, and takes our entries out of its stream. Other clients may have a stream of the same name. Returns
 # nil if groups read that.

@@ -17,8 +17,6 @@ from streamfw.errors import BrokerUnavailable
 from streamfw_redis.client import Argument, Client, Script
 from streamfw_redis.wire import Socket, pack
 
-__all__ = ["Renewals"]
-
 
 class Renewals:
     """The renewals of one source."""

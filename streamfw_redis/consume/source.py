@@ -32,8 +32,6 @@ from .standby import LOSSES, POLLS, Standby
 from .table import Entry, Pending
 from .watcher import Watcher, positions_of
 
-__all__ = ["StreamSource"]
-
 # Seconds of plain reads after a script, and entries for the script between them.
 _PLAIN = 0.1
 _FEW = 16

@@ -23,8 +23,6 @@ from streamfw_redis.client import Client
 
 from .watcher import Positions, earliest, first_entries
 
-__all__ = ["LOSSES", "POLLS", "Standby"]
-
 LOSSES: Final = 2
 POLLS: Final = 5
 LOOK = 0.08

@@ -24,8 +24,6 @@ from streamfw_redis.settings import Settings
 from . import scripts
 from .renewing import Renewals
 
-__all__ = ["Entry", "Pending"]
-
 _MANY: Final = 32
 _MOST: Final = 2000  # entries of one script; Lua passes at most 8,000 arguments to a command
 

@@ -24,8 +24,6 @@ from streamfw_redis.bounds import MOST_ARGUMENTS
 from streamfw_redis.client import Client, Script
 from streamfw_redis.wire import Socket, pack
 
-__all__ = ["Positions", "Watcher", "earliest", "first_entries", "positions_of"]
-
 _Id: TypeAlias = tuple[int, ...]
 Positions: TypeAlias = dict[bytes, _Id]
 _Wake: TypeAlias = Callable[[float], None]

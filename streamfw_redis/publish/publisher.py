@@ -26,8 +26,6 @@ from streamfw_redis.client import Client, Script
 from streamfw_redis.errors import Cut, Forbidden, Full, NotWriting, Oversized, answered
 from streamfw_redis.layout import LATER, name_mistake, packed, raw, text
 
-__all__ = ["Publisher"]
-
 _Arguments: TypeAlias = tuple[bytes, ...]
 _MOST = MOST_ARGUMENTS // 9  # messages of one script, each with seven arguments and up to two keys
 _MOST_BYTES = 8 * 1024 * 1024  # of one script, because the server does nothing else meanwhile

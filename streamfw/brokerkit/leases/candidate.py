@@ -22,8 +22,6 @@ from typing import Protocol
 
 from streamfw.broker import Subscription
 
-__all__ = ["Candidate", "Member"]
-
 # Seconds after a trouble, and after the last change of the subscriptions.
 CALM = 5.0
 JOINS_AFTER = 1.0

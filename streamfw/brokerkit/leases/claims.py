@@ -21,8 +21,6 @@ from .table import Table
 from .unanswered import FindsUnseen, Unanswered
 from .waiters import Waiters
 
-__all__ = ["Claimed", "Claims"]
-
 _UNSEEN = 64 * 1024
 
 

@@ -7,8 +7,6 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from .rows import RowId
 
-__all__ = ["MOST_DUE", "DueRow", "DueRows", "claimable"]
-
 MOST_DUE: Final = 1000  # rows of one look
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from streamfw.broker import PumpControl
 
-__all__ = ["Failures"]
-
 # Successes that make up for a failure, and failures that are many.
 _WEIGHT = 4
 _MANY = 3

@@ -6,8 +6,6 @@ from collections.abc import Iterable
 
 from streamfw.broker import Subscription
 
-__all__ = ["sibling_groups"]
-
 
 def sibling_groups(subscriptions: Iterable[Subscription]) -> dict[str, list[str]]:
     """Return the groups of each name that has several.

@@ -16,8 +16,6 @@ from streamfw.contracts.supervisor import DONE, Pause, Supervisor
 
 from .term import RENEW_AFTER, retry_pause
 
-__all__ = ["keep_leaving", "keep_renewing"]
-
 
 def keep_renewing(
     tasks: Supervisor,

@@ -16,8 +16,6 @@ from streamfw.broker import Delivery, PumpControl, Settlement
 from .claims import Claims
 from .rows import Row, RowId
 
-__all__ = ["LostRows"]
-
 _AT_ONCE: Final = 1000  # rows per statement
 
 

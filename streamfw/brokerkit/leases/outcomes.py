@@ -15,8 +15,6 @@ from .late_successes import LateSuccesses
 from .rows import LeasedDelivery, OpenRows, Row, RowId
 from .table import BACK, DEFER, RETRY, Ending, Table, ending
 
-__all__ = ["Outcomes", "lease_lost"]
-
 _Settle: TypeAlias = Callable[[Sequence[Settlement]], Awaitable[Sequence[SettleError]]]
 
 

@@ -20,8 +20,6 @@ from typing import Final, TypeVar
 
 from .term import longest_silence, reconnect_pause
 
-__all__ = ["Pace"]
-
 T = TypeVar("T")
 _MOST: Final = 4  # attempts at a time: the first, and the latest ones
 

@@ -22,8 +22,6 @@ from streamfw.outcome import RELEASE
 from .rows import Row
 from .table import BACK, DEFER, Ending
 
-__all__ = ["PutBack"]
-
 _AT_ONCE: Final = 2000  # rows per statement
 
 

@@ -21,8 +21,6 @@ from .rows import OpenRows, Row, RowId
 from .suspects import Isolation
 from .table import Table
 
-__all__ = ["Reconnection"]
-
 
 class _Source(Protocol[Row]):
     """See `TableSource`."""

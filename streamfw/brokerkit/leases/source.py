@@ -35,8 +35,6 @@ from .table import Ending, Table
 from .timing import Timing
 from .waiters import ASK_AGAIN
 
-__all__ = ["CLOSING", "Home", "TableSource", "pause_without_worker"]
-
 # Seconds that closing may take if the server does not answer.
 CLOSING = 4.0
 _KEEP_PLACE = 0.25  # seconds between two calls of `PumpControl.reserve_workers`

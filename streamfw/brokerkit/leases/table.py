@@ -13,20 +13,6 @@ from streamfw.util.clock import wall_time
 
 from .rows import LeasedDelivery, LeaseTable, Row, RowId
 
-__all__ = [
-    "BACK",
-    "DEAD",
-    "DEFER",
-    "DONE",
-    "RETRY",
-    "Ending",
-    "Failure",
-    "Table",
-    "ending",
-    "letter_headers",
-    "retry_headers",
-]
-
 # Kinds of endings. BACK and DEFER return the attempt, and DEFER has a pause.
 RETRY = 1
 BACK = 2

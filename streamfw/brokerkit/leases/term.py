@@ -15,17 +15,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = [
-    "PERMITS_LEASE",
-    "RENEW_AFTER",
-    "VALID_FOR",
-    "grace_of",
-    "longest_silence",
-    "reconnect_pause",
-    "retry_pause",
-    "term_of",
-]
-
 RENEW_AFTER: Final = 0.1
 """The part of a term between two renewals."""
 VALID_FOR: Final = 0.95

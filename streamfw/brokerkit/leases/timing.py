@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Literal
 
-__all__ = ["Timing"]
-
 
 class Timing:
     """Changes only by its events, and does no I/O. `claimed_at`: the monotonic time at which the last claim began.

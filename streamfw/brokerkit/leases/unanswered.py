@@ -24,8 +24,6 @@ from streamfw.errors import BrokerClosed, BrokerError
 from .rows import Claim, Row
 from .term import RENEW_AFTER, retry_pause
 
-__all__ = ["FindsUnseen", "Unanswered", "is_ending"]
-
 _MOST: Final = 16  # claims. Each has had a look before the next one was sent
 
 

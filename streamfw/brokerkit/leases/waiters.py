@@ -25,8 +25,6 @@ from streamfw.contracts.limits import Locks
 
 from .rows import Claim, OpenRows, Row, RowId
 
-__all__ = ["ASK_AGAIN", "Entry", "ListedRows", "Place", "Waiters"]
-
 ASK_AGAIN: Final = 0.2  # seconds between two claims while rows wait for a lock
 _CALM: Final = 600.0  # seconds without a key, after which claims are the usual ones again
 _PAGE: Final = 200  # rows of one read

@@ -29,8 +29,6 @@ from .discarding import on_table
 from .letters import TableLetters
 from .routes import Reader, TableRoutes
 
-__all__ = ["DatabaseAdministration", "StandardQueues", "TableQueues"]
-
 # A group that has moved to a table of the service may have left a queue in the standard table. Commands show and accept
 # that queue under the name of the group with this suffix.
 _LEFT_IN_STANDARD: Final = " (standard table)"

@@ -14,8 +14,6 @@ from .facts import TableFacts
 from .options import QueueTable
 from .routes import Reader, TableRoutes
 
-__all__ = ["CopiedRow", "as_letter", "refuse_hidden", "restore_row", "statuses"]
-
 
 async def statuses(
     routes: TableRoutes,

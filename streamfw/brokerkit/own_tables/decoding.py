@@ -10,8 +10,6 @@ import msgspec
 from streamfw.codec import JsonCodec
 from streamfw.codec.row_types import ANY, RowType, Wanted, json_value
 
-__all__ = ["RowBodies"]
-
 
 class RowBodies:
     """The decoder for one handler. It is as lenient as the column's type requires, for example with 0 and 1 as `bool`.

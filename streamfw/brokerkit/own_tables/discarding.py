@@ -12,8 +12,6 @@ from streamfw.outcome import Drop
 from .routes import Reader
 from .rows import TableRow
 
-__all__ = ["ROWS", "ending_of", "on_table"]
-
 ROWS: Final = 200  # of one portion, because each may run a statement of the service
 
 

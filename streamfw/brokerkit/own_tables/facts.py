@@ -7,8 +7,6 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-__all__ = ["ColumnFacts", "Index", "Kind", "Reference", "TableFacts"]
-
 Kind: TypeAlias = Literal[
     "integer", "number", "boolean", "text", "bytes", "json", "uuid", "timestamp", "date", "enum", "other"
 ]

@@ -10,8 +10,6 @@ from streamfw.message import EXPIRES
 from .facts import ColumnFacts, TableFacts
 from .options import QueueTable
 
-__all__ = ["CLEARED", "Time", "Value", "blank", "fresh_values", "new_values"]
-
 _RESET: Final = ("leased_until", "token", "attempts", "due", "done", "dead", "error", "status")
 
 

@@ -11,8 +11,6 @@ from streamfw.errors import BrokerRefused
 from .options import QueueTable
 from .routes import FindsTables
 
-__all__ = ["DatabaseGroups"]
-
 
 class DatabaseGroups(FindsTables):
     """`create_group` and `has_table` for a database's connection, which names this class before `Connection`. The back

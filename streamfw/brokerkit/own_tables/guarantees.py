@@ -9,8 +9,6 @@ from streamfw.broker import Capabilities, Exemption, Subscription
 
 from .options import QueueTable
 
-__all__ = ["table_exemptions", "table_guarantees"]
-
 _FORMS: Final = {
     "lease": "a claim writes an expiry into the row; the rows of a dead process are free when it has passed",
     "rowlock": "a claim locks rows in an open transaction; the rows of a dead session are free at once",

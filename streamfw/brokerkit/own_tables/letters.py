@@ -12,8 +12,6 @@ from streamfw.message import ORIGIN, Headers, Message
 
 from .routes import Reader
 
-__all__ = ["ROW", "ROW_OF", "TableLetters", "copied_row"]
-
 ROW: Final = "streamfw-row"
 """The header of a dead letter that has its whole row, as JSON."""
 ROW_OF: Final = "streamfw-row-of"

@@ -33,8 +33,6 @@ from .options import QueueTable
 from .rows import Rows, Spared, TableRow
 from .source import RowSource
 
-__all__ = ["LONGEST_CLAIM", "Lock", "LockedSource", "Locking"]
-
 LONGEST_CLAIM = 1.0  # seconds
 _QUICK: Final = 0.25  # seconds within which a claim has to end, for the next one to be larger
 

@@ -12,8 +12,6 @@ from streamfw.brokerkit.leases.rows import lease_mistakes
 
 from .placeholders import placeholders
 
-__all__ = ["ROLES", "TIMES", "WRITTEN", "Form", "QueueTable", "needs_column"]
-
 Form: TypeAlias = Literal["lease", "rowlock", "advisory"]
 ROLES: Final = (
     *("leased_until", "token", "queue", "attempts", "due", "priority", "key", "order"),

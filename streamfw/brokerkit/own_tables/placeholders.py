@@ -6,8 +6,6 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["filled", "placeholders"]
-
 # Literals, quoted names, comments, casts and slices come first, so that a colon in them stays as it is.
 _TOKEN: Final = re.compile(
     r"""\b[eE]'(?:[^'\\]|\\.|'')*' | '[^']*' | "[^"]*" | `[^`]*` | (?<!\w)(\$\w*\$).*?\1 | --[^\n]* | /\*.*?\*/ | ::+

@@ -24,8 +24,6 @@ from .decoding import RowBodies
 from .facts import ColumnFacts
 from .options import TIMES, QueueTable, needs_column
 
-__all__ = ["ROWS", "check_message", "fields_of", "rejected", "values_of", "without_years"]
-
 # Headers that streamfw adds to any message: the content type, its own, and the trace context of OpenTelemetry.
 _DISPENSABLE: Final = (
     CONTENT_TYPE,

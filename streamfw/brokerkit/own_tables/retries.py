@@ -11,8 +11,6 @@ from streamfw.brokerkit.leases.table import DEAD, DONE, Ending
 
 from .rows import Spared, TableRow, attempts_after
 
-__all__ = ["Retries"]
-
 _MOST: Final = 100_000  # beyond so many rows, the oldest one counts from 1 again
 REFUSED = 60.0  # seconds until a row that the table has refused is claimed again
 

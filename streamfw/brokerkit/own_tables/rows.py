@@ -23,19 +23,6 @@ from streamfw.brokerkit.leases.table import BACK, DEFER, Ending, Table
 from streamfw.brokerkit.suspects import ALONE, SURVIVED
 from streamfw.errors import BrokerRefused
 
-__all__ = [
-    "PENDING",
-    "FencedRows",
-    "Obstacle",
-    "Obstructed",
-    "Rows",
-    "Spared",
-    "StillPending",
-    "TableRow",
-    "attempts_after",
-    "recoveries",
-]
-
 PENDING: Final = "streamfw: the row is still pending after its end, because of where=, on_done=, on_dead= or a trigger"
 
 Spared: TypeAlias = Mapping[RowId, str | None]

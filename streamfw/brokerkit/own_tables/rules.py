@@ -14,21 +14,6 @@ from .decoding import RowBodies
 from .facts import ColumnFacts, TableFacts
 from .options import TIMES, WRITTEN, QueueTable
 
-__all__ = [
-    "Reading",
-    "body_columns",
-    "check_lost_columns",
-    "column_mistakes",
-    "forbidden_deletions",
-    "growing_ids",
-    "index_columns",
-    "indexed_keys",
-    "nullable_ids",
-    "subscriber_mistakes",
-    "unset_marks",
-    "warn_of_index",
-]
-
 _TIME: Final = "a timestamp or an integer of at least 4 bytes"
 _BODY: Final = ("bytes", "json", "text"), "JSON, text or bytes"
 _KINDS: Final[Mapping[str, tuple[Collection[str], str]]] = {

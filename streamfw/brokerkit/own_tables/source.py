@@ -24,8 +24,6 @@ from .options import QueueTable
 from .retries import Retries
 from .rows import Obstacle, Obstructed, Rows, Spared, TableRow
 
-__all__ = ["RowSource"]
-
 _MOST_OBSTACLES: Final = 1000  # with more of them in a row, the table or its SQL is at fault
 
 

@@ -11,8 +11,6 @@ from typing import Any, Final
 from streamfw.brokerkit.private import PrivateParts
 from streamfw.util.waiting import run_in
 
-__all__ = ["WORKER_THREADS", "claimed_for", "scope_around", "state_of_thread"]
-
 WORKER_THREADS: Final = PrivateParts(
     "anyio",
     "4.16.0",

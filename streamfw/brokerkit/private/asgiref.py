@@ -9,8 +9,6 @@ from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["LOCALS", "TEST_THREAD", "executors_of_loops", "move_locals_here", "state_of_thread"]
-
 _WORKS: Final = "3.14.0"
 
 LOCALS: Final = PrivateParts(

@@ -10,21 +10,6 @@ from typing import Any, Final
 from streamfw.brokerkit.private import PrivateParts
 from streamfw.util.django_tests import tests_are_started
 
-__all__ = [
-    "CALLERS",
-    "CONNECTIONS",
-    "OUTSIDE_WRITES",
-    "TEST_CASES",
-    "TRANSACTIONS",
-    "WRITE_LOCKS",
-    "in_test_case",
-    "is_of_test_case",
-    "running_test_class",
-    "set_return_value",
-    "task_results",
-    "under_django_tests",
-]
-
 _WORKS: Final = "6.1.4" if sys.version_info >= (3, 12) else "5.2.20"
 _CONNECTION: Final = "django.db.backends.base.base:BaseDatabaseWrapper"
 

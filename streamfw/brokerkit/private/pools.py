@@ -8,8 +8,6 @@ from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["discard_idle", "wrap_check"]
-
 INVALIDATION: Final = PrivateParts(
     "SQLAlchemy",
     "2.1.10",

@@ -12,8 +12,6 @@ from sqlalchemy.orm import Session
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["ESCAPES", "at_first_new_object", "has_listeners", "has_unflushed", "wait_for_dispatch"]
-
 ESCAPES: Final = PrivateParts(
     "SQLAlchemy",
     "2.1.10",

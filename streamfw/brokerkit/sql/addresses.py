@@ -14,8 +14,6 @@ from .database import Dialect, Session, Work, slots
 from .schema import as_key
 from .unique import UniqueKeys
 
-__all__ = ["SqlAddresses"]
-
 T = TypeVar("T")
 
 

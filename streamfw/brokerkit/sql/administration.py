@@ -18,8 +18,6 @@ from .layout import delete_messages
 from .own_administration import restore
 from .queues import Queues
 
-__all__ = ["SqlDeadLetters", "read_status", "read_waiting"]
-
 _MOST_IDS = 500  # message ids in one statement
 _CONTENT = "m.message_id, m.message_key, m.attempts, m.created, m.headers, m.body"
 _OF_QUEUE = "from streamfw_consumer c join streamfw_message m on m.consumer = c.id where c.queue = ?"

@@ -12,8 +12,6 @@ from streamfw.errors import BrokerUnavailable
 from .connection import SqlConnection
 from .database import SECOND, Session
 
-__all__ = ["SqlBroadcasts"]
-
 _GONE: Final = "select id from streamfw_consumer where substr(queue, 1, ?) = ? and (grp = ? or seen < ?)"
 _ORPHANED: Final = """
 select consumer from (select distinct consumer from streamfw_message) used

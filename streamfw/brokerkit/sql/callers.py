@@ -14,8 +14,6 @@ from streamfw.message import Outgoing
 
 from .connection import SqlConnection
 
-__all__ = ["ELSEWHERE", "Elsewhere", "SqlCallerUnit"]
-
 T = TypeVar("T")
 
 

@@ -10,8 +10,6 @@ from .database import Dialect, Session, Work
 from .queues import text_mistake
 from .unique import UniqueKeys
 
-__all__ = ["Changes"]
-
 
 class Changes(UniqueMessages):
     """Runs its statements with `write`, and passes the names of changed messages to `changed`."""

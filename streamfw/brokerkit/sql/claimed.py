@@ -9,8 +9,6 @@ from streamfw.message import Message
 
 from .database import SECOND, Session
 
-__all__ = ["read_claimed"]
-
 _CLAIMED: Final = """
 select m.message_id, m.message_key, m.attempts, m.created, m.headers
 from streamfw_consumer c join streamfw_message m on m.consumer = c.id

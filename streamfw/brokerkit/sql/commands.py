@@ -22,8 +22,6 @@ from .own_layout import OwnLayout
 from .queues import Queues, text_mistake
 from .retries import end_pauses, read_retries
 
-__all__ = ["SqlStandardQueues", "SqlTableQueues"]
-
 
 def _is_storable(subscription: Subscription, removal: Removal) -> bool:
     """Return whether the database can store the names in a removal. If it cannot, no message has those names."""

@@ -25,8 +25,6 @@ from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerError
 from streamfw.message import Outgoing
 
-__all__ = ["SECOND", "Database", "Dialect", "OpenTransaction", "Record", "Session", "Work", "chunks", "slots"]
-
 T = TypeVar("T")
 Record: TypeAlias = Sequence[Any]
 Work: TypeAlias = Callable[["Session"], Coroutine[object, None, T]]

@@ -14,8 +14,6 @@ from .layout import Layout, delete_messages
 from .queues import Queues
 from .unique_windows import UniqueWindows
 
-__all__ = ["StandardRemoval"]
-
 
 class StandardRemoval:
     """One removal from the standard table. The search for rows only reads, so that other writers need not wait."""

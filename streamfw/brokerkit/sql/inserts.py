@@ -16,8 +16,6 @@ from streamfw.message import Outgoing
 from .database import Session, slots
 from .own_layout import OwnLayout
 
-__all__ = ["Inserts", "ReadLayout", "insert_row"]
-
 ReadLayout: TypeAlias = Callable[[Session, QueueTable], Awaitable[OwnLayout]]
 _FRESH: Final = 60.0  # seconds for which a layout is trusted
 

@@ -11,8 +11,6 @@ from streamfw.contracts.store.jobs import SET, JobState, Position
 
 from .database import Dialect
 
-__all__ = ["list_query", "next_task_query", "task_query"]
-
 _IS_JOB: Final = f"id >= x'21' and owner <> '{SET}'"  # 20 is a space
 _HAS_STATE: Final = f"({_IS_JOB} or state = 'running')"
 _NAME: Final = 255  # characters of a name that are in an index

@@ -17,8 +17,6 @@ from .database import SECOND, Dialect, Session, Work, chunks, slots
 from .database import Record as Row
 from .job_lists import list_query, next_task_query, task_query
 
-__all__ = ["SqlRecords"]
-
 log = logging.getLogger("streamfw")
 T = TypeVar("T")
 _CHANGING: Final = ("state", "round", "owner", "attempt", "error", "progress", "value", "started", "changed", "expires")

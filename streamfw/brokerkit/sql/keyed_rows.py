@@ -13,8 +13,6 @@ from .layout import Layout
 from .queues import Queues
 from .standard_rows import StandardRows
 
-__all__ = ["KeyedRows"]
-
 
 class KeyedRows(StandardRows):
     """The rows of a subscription with a limit by key. One process at a time has rows of a key, in any order."""

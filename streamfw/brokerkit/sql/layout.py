@@ -10,8 +10,6 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from .database import Dialect, Session, chunks, slots
 from .schema import MESSAGES
 
-__all__ = ["CONTENT", "Column", "Layout", "delete_messages", "standard_layout"]
-
 CONTENT = ("message_id", "message_key", "headers", "body")
 """The columns of the standard table that a publish writes and that each copy of a message keeps. Every statement that
 inserts a message takes them from here. `Queues._store` has their values, in this order."""

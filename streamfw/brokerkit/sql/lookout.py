@@ -17,8 +17,6 @@ from streamfw.errors import BrokerError
 from .database import SECOND, Database, Session
 from .standard_rows import StandardRows
 
-__all__ = ["OWN_POLL", "Lookout"]
-
 OWN_POLL: Final = 1.0  # seconds
 _QUEUES: Final = 100  # of one statement
 # For one group: the id of a free row, and when the next one is due. A join with the groups could use no range.

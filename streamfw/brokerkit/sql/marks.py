@@ -14,8 +14,6 @@ from .database import SECOND, Database, Session, chunks, slots
 from .schema import as_key
 from .units import SqlUnit
 
-__all__ = ["SqlMarks"]
-
 _ONE = "consumer = ? and message_id = ?"
 
 

@@ -22,8 +22,6 @@ from streamfw.brokerkit.migration_files import read_migrations
 
 from .schema import FORMAT
 
-__all__ = ["STORE_FORMAT", "Migrations"]
-
 STORE_FORMAT: Final = f"insert into streamfw_format values (1, {FORMAT}, {FORMAT})"
 """The last statement for a new database. Other processes take its row as the sign that the tables exist."""
 _KEYWORDS: Final = ("column", "constraint", "index", "key", "primary", "unique")

@@ -23,8 +23,6 @@ from .queues import Queues, text_mistake
 from .schema import as_key
 from .units import SqlUnit
 
-__all__ = ["SqlRelays", "SqlTracked"]
-
 # A held row is stored with the priority 0. Then it gets this one, and a negative digest of its key as an expired
 # lease. So the index of leases finds it by key, and other messages pay for no further index.
 _INDEXED: Final = -1

@@ -22,8 +22,6 @@ from .own_layout import OwnLayout
 from .own_rows import due_rows, messages_of, row_from_json, selected
 from .queues import Queues
 
-__all__ = ["DeadRows", "read_rows", "read_tables", "restore"]
-
 _ANY_SIZE = 2**31 - 1
 _FIRST = 1000  # rows that are read for an age
 

@@ -23,8 +23,6 @@ from streamfw.codec.row_types import Wanted, json_value, takes_text
 from .database import SECOND
 from .layout import Column
 
-__all__ = ["EPOCH", "TICK", "OwnColumn", "duration_in", "queried_value"]
-
 EPOCH: Final = datetime(1970, 1, 1)
 TICK: Final = timedelta(microseconds=1)
 _AS_THEY_ARE: Final = ("text", "integer", "number", "uuid", "enum", "other")

@@ -15,8 +15,6 @@ from .own_layout import OwnLayout
 from .own_rows import OwnRows, identifying, messages_of, selected
 from .queues import Queues
 
-__all__ = ["remove_rows"]
-
 _ANY_SIZE = 2**31 - 1
 _SCANNED = 10_000  # rows of one read
 

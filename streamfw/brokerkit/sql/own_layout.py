@@ -17,8 +17,6 @@ from .database import SECOND, Dialect, Session, Work
 from .layout import Layout
 from .own_columns import OwnColumn
 
-__all__ = ["OwnLayout"]
-
 
 class OwnLayout(Layout):
     """See `Layout`. `body`: the columns that make up a message, with the classes that its handler wants.

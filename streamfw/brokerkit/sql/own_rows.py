@@ -39,8 +39,6 @@ from .own_columns import queried_value
 from .own_layout import OwnLayout
 from .rows import SqlRow, SqlRows, as_bytes
 
-__all__ = ["OwnRows", "due_rows", "identifying", "messages_of", "row_from_json", "selected"]
-
 T = TypeVar("T")
 _ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "due")
 _DUE = 2 + _ROLES.index("due")  # its place in a record

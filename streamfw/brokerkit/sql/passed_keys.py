@@ -17,8 +17,6 @@ from typing import Final
 
 from .database import Dialect, Session
 
-__all__ = ["PassedKeys"]
-
 _A_WHILE: Final = 0.1  # seconds
 _MOST_MARKS: Final = 16
 # Each priority has its own range in the index.

@@ -11,8 +11,6 @@ from streamfw.contracts.store.pauses import GroupPause, PauseStore
 
 from .database import Database
 
-__all__ = ["SqlPauses"]
-
 
 def _id_of(pause: GroupPause) -> bytes:
     return hashlib.sha256(msgspec.json.encode(msgspec.structs.astuple(pause))).digest()

@@ -17,8 +17,6 @@ from streamfw.contracts.limits import PermitClaim, PermitGrant
 from .database import SECOND, Database, Record, Session
 from .schema import as_key
 
-__all__ = ["SqlPermits"]
-
 _OTHERS: Final = "select token, permits, since, expires from streamfw_member where grp = ? and token <> ?"
 _REMOVE: Final = "delete from streamfw_member where grp = ? and token = ?"
 

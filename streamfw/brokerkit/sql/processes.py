@@ -8,8 +8,6 @@ from streamfw.contracts.store.processes import FORGOTTEN, ProcessStore, StoredRe
 
 from .database import SECOND, Database, Session
 
-__all__ = ["SqlProcesses"]
-
 
 class SqlProcesses(ProcessStore):
     """The reports of an `SqlConnection`."""

@@ -17,8 +17,6 @@ from .inserts import Inserts
 from .layout import CONTENT
 from .unique import UniqueKeys
 
-__all__ = ["Queues", "copies_of", "text_mistake"]
-
 _Write: TypeAlias = Callable[[Work[Mapping[str, int]]], Awaitable[Mapping[str, int]]]
 _COLUMNS: Final = ("consumer", "due", "priority", "created", "copies", *CONTENT)
 _INTO: Final = f"insert into streamfw_message ({', '.join(_COLUMNS)})"

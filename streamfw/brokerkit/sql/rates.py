@@ -12,8 +12,6 @@ from streamfw.contracts.limits import RateClaim, RateGrant
 from .database import SECOND, Database, Session
 from .schema import as_key
 
-__all__ = ["SqlRates"]
-
 _USES = msgspec.json.Decoder(list[tuple[int, int]])
 
 

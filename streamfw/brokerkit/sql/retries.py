@@ -14,8 +14,6 @@ from .database import SECOND, Session, chunks
 from .layout import Layout
 from .own_rows import messages_of, selected
 
-__all__ = ["end_pauses", "read_retries"]
-
 _ANY_SIZE: Final = 2**31 - 1
 
 

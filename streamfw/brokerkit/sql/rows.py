@@ -34,8 +34,6 @@ from .database import SECOND, Database, Record, Session, Work, chunks, slots
 from .layout import Layout
 from .queues import Queues
 
-__all__ = ["SqlRow", "SqlRows", "as_bytes"]
-
 _FENCES = attrgetter("fences")
 
 

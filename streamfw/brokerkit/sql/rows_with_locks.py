@@ -12,8 +12,6 @@ from streamfw.brokerkit.own_tables.rows import TableRow
 from .database import Record, Session, chunks
 from .standard_rows import StandardRows
 
-__all__ = ["RowsWithLocks"]
-
 
 class RowsWithLocks(StandardRows):
     """See `ListedRows`."""

@@ -12,8 +12,6 @@ from .database import Database, Record, Session
 from .queues import Queues
 from .schema import as_key
 
-__all__ = ["SqlSchedules"]
-
 
 class SqlSchedules(ScheduleStore):
     """The schedules of an `SqlConnection`."""

@@ -10,8 +10,6 @@ from typing import Final
 
 from streamfw.brokerkit.own_tables.options import QueueTable
 
-__all__ = ["FORMAT", "MESSAGES", "as_key"]
-
 FORMAT: Final = 1
 """``streamfw_format`` has it, with the oldest format whose programs can use the tables. Additions leave it as it is."""
 MESSAGES: Final = QueueTable(

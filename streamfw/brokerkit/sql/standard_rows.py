@@ -25,8 +25,6 @@ from .database import SECOND, Record, Session, chunks, slots
 from .passed_keys import PassedKeys
 from .rows import SqlRow, SqlRows
 
-__all__ = ["StandardRows"]
-
 _OFTEN: Final = 0.05  # seconds between two looks for due rows, while there is a backlog
 _RECOVERED: Final = f"case when token is null or recovered % {ALONE} >= 50 then recovered else recovered + 1 end"
 

@@ -31,8 +31,6 @@ from .database import SECOND, Database, Dialect, Record, Session, chunks, slots
 from .layout import CONTENT, delete_messages
 from .schema import as_key
 
-__all__ = ["UniqueKeys", "sweep"]
-
 _LISTED = msgspec.json.Decoder(dict[int, str])  # row ids, with message ids because ``truncate`` may reset the former
 _LOOK: Final = 2000  # rows behind a replaced one that are searched for its key
 _PAGE: Final = 500

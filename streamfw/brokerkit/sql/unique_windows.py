@@ -10,8 +10,6 @@ from streamfw.errors import BrokerRefused
 from .database import Database, Dialect, Record, Session, chunks, slots
 from .unique import UniqueKeys
 
-__all__ = ["SqlWindows", "UniqueWindows"]
-
 
 class UniqueWindows:
     """The open windows of one queue. They are read once, because no index finds the key of a message."""

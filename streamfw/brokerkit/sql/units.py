@@ -28,8 +28,6 @@ from .rows import SqlRows
 from .rows_with_locks import RowsWithLocks
 from .standard_rows import StandardRows
 
-__all__ = ["LeaseSource", "SqlUnit"]
-
 T = TypeVar("T")
 _STALLED: Final = 0.5  # seconds after its claim from which a row shows that its key does not advance
 _SLOW: Final = 0.02  # seconds of a claim

@@ -19,20 +19,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 from streamfw.brokerkit.private.django import CALLERS
 from streamfw.errors import BrokerRefused, Unsupported
 
-__all__ = [
-    "Caller",
-    "Drivers",
-    "binds_of_session",
-    "callers_of",
-    "may_trust",
-    "needs_transaction",
-    "no_transaction",
-    "transaction_optional",
-    "value_of",
-    "warn_of_callers",
-    "wrong_database",
-]
-
 T = TypeVar("T")
 _OPTIONAL: Final = ContextVar("streamfw_transaction_optional", default=False)
 

@@ -19,8 +19,6 @@ from typing import Literal, ParamSpec, TypeAlias, TypeVar
 
 from streamfw.contracts.store.watch import SilenceCheck
 
-__all__ = ["OrmWatch", "as_round_trip", "report_wait", "with_orm_watch"]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 Wait: TypeAlias = Literal["round trip", "listener", "hook", "connecting"]

@@ -13,8 +13,6 @@ from typing import Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-__all__ = ["warn_if_closed", "warn_unless_ended"]
-
 log = logging.getLogger("streamfw")
 _TEXT: Final = (
     "using=: a {0} was closed without commit or rollback, so the messages that it published are discarded: publish "

@@ -6,8 +6,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import NamedTuple
 
-__all__ = ["StoredAddresses", "UsedAddress", "list_of"]
-
 
 class UsedAddress(NamedTuple):
     """The address that an app has or had for its broker. `alive`: a relay with it runs."""

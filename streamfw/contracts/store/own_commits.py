@@ -8,8 +8,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ["without_commits", "words_of"]
-
 _COMMENT: Final = r"--[^\n]*|/\*.*?(?:\*/|\Z)"
 _OWN: Final = re.compile(
     rf"(?>\s|{_COMMENT})*(begin(\s+(immediate|exclusive|deferred))?|start(?=\s)|commit|end)(\s+(work|transaction))?"

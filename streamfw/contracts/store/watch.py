@@ -18,8 +18,6 @@ from streamfw.errors import BrokerRefused
 
 from .own_commits import without_commits, words_of
 
-__all__ = ["LOCK_WAIT", "Savepoint", "SilenceCheck", "StatementWatch", "Step", "ended_within", "outlived"]
-
 LOCK_WAIT: Final = 0.1
 """Seconds that a shared transaction waits for a lock. Shared ones deadlock easily, and a server needs longer to
 notice."""

@@ -31,8 +31,6 @@ from .subscribing.subscribers import SubscriberBuilder
 from .subscribing.template_use import with_templates
 from .tables.table_routes import route_subscriber, routes_of
 
-__all__ = ["Builder"]
-
 
 class Builder:
     """Builds an app once. `mistakes` are those that the caller has already found."""

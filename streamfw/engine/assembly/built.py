@@ -32,8 +32,6 @@ from .compiled import Compiled, Handler
 from .tables.table_homes import TableHomes
 from .transaction_plan import TransactionPlan
 
-__all__ = ["AppDeclaration", "Built", "BuiltSubscriber", "BuiltTemplate", "LeftOut", "subscriptions_at"]
-
 
 class AppDeclaration(msgspec.Struct, kw_only=True):
     """The declarations of an app.

@@ -27,8 +27,6 @@ from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
 
 from .findings import Findings
 
-__all__ = ["with_plain_fields", "with_plain_names"]
-
 T = TypeVar("T")
 
 _DECLARED_FIELDS: Final = ("exchange", "bind", "retry_topic")

@@ -10,8 +10,6 @@ from streamfw.util.functions import location_of
 from streamfw.util.near import near
 from streamfw.vocabulary.declaration import Declaration
 
-__all__ = ["Findings"]
-
 
 class Findings:
     """What one build has found, in order. `errors` keep the app from running, and `warnings` do not."""

@@ -34,16 +34,6 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .compiled import Compiled
 
-__all__ = [
-    "actual_place",
-    "import_mistake",
-    "offload_mistakes",
-    "parameter_mistake",
-    "placement_mistakes",
-    "plain",
-    "run_elsewhere",
-]
-
 
 def offload_mistakes(given: Mapping[str, object]) -> Iterator[tuple[str, str]]:
     """Return the mistakes in an app's options for threads, processes, the watchdog, stalls and the drain."""

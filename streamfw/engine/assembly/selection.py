@@ -19,8 +19,6 @@ from streamfw.vocabulary.template import shape_of
 from .checks.declaration_checks import option_mistakes
 from .findings import Findings
 
-__all__ = ["Selection", "short_name"]
-
 _CONFIGURABLE: Final = ("workers", "prefetch", "timeout", "attempts", "group")
 _OF_LETTER_HANDLERS: Final = ("workers", "prefetch", "timeout", "attempts")
 

@@ -18,8 +18,6 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .parameters.unit_types import needs_transaction
 
-__all__ = ["NO_TRANSACTION", "TransactionPlan", "has_own_data", "plan_transaction", "requested_database"]
-
 
 class TransactionPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The transaction of one subscriber.

@@ -7,8 +7,6 @@ from collections import deque
 from streamfw.brokerkit.signal import Signal
 from streamfw.message import Message
 
-__all__ = ["Buffer"]
-
 
 class Buffer:
     """Keeps the newest `most` messages of `key` (None: of all keys), with up to `max_bytes` of bodies.

@@ -24,8 +24,6 @@ from streamfw.util.quantities import counted
 
 from .buffer import Buffer
 
-__all__ = ["Feed"]
-
 logger = logging.getLogger("streamfw")
 _FETCH: Final = 100  # messages; listeners get a turn after each fetch
 _FETCH_BYTES: Final = 8 * 1024 * 1024

@@ -23,8 +23,6 @@ from .buffer import Buffer
 from .feed import Feed
 from .readers import HandlerSource, Listener
 
-__all__ = ["Hub"]
-
 logger = logging.getLogger("streamfw")
 SWEEP = 60.0  # seconds between two searches for the groups of killed processes
 ABANDONED = 300.0  # seconds; a source notes once per minute that its group is read

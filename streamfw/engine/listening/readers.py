@@ -14,8 +14,6 @@ from streamfw.util.seldom import Seldom
 from .buffer import Buffer
 from .feed import Feed
 
-__all__ = ["BroadcastDelivery", "HandlerSource", "Listener"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -8,8 +8,6 @@ from streamfw.errors import Rejected
 from streamfw.message import Outgoing
 from streamfw.vocabulary.publish_options import PublishOptions
 
-__all__ = ["PublishedBroadcasts", "refusal"]
-
 logger = logging.getLogger("streamfw")
 
 

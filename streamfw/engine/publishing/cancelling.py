@@ -16,8 +16,6 @@ from streamfw.util.advice import as_text
 from .destination import Destination
 from .targets import Targets
 
-__all__ = ["change_waiting"]
-
 logger = logging.getLogger("streamfw")
 
 

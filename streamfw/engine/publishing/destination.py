@@ -13,8 +13,6 @@ from streamfw.outbox.ownership import Origin
 from streamfw.outbox.tracked import Tracked
 from streamfw.outbox.waiting import Waiting
 
-__all__ = ["Destination"]
-
 
 class Destination(msgspec.Struct, frozen=True, kw_only=True):
     """One broker of an app, as its publishers see it.

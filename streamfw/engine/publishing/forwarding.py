@@ -17,8 +17,6 @@ from .destination import Destination
 from .targets import AwaitedConnection, Targets
 from .unheard import judged
 
-__all__ = ["EndDiscarded", "Forwarder"]
-
 EndDiscarded: TypeAlias = Callable[[Outgoing, Placed], Awaitable[None]]
 """Cancels the job whose unique message the broker has discarded when a message was forwarded.
 

@@ -41,8 +41,6 @@ from .requesting import Requester
 from .targets import Targets
 from .transmitting import Transmitter
 
-__all__ = ["PublishPath"]
-
 
 class PublishPath:
     """Publishes on one broker of an app.

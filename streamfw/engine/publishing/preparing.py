@@ -18,8 +18,6 @@ from streamfw.vocabulary.sizes import LONGEST
 from .broadcasting import PublishedBroadcasts
 from .destination import Destination
 
-__all__ = ["Preparer"]
-
 
 class Preparer:
     """Makes every message that an app publishes on one broker. It does no I/O."""

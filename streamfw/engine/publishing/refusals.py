@@ -11,8 +11,6 @@ from streamfw.errors.tracebacks import summary_of
 from streamfw.util.printable import one_line
 from streamfw.util.seldom import Seldom
 
-__all__ = ["RefusalLog"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -36,8 +36,6 @@ from streamfw.vocabulary.middleware import Call
 
 from .broadcasting import refusal
 
-__all__ = ["ReplyInbox", "SharedAddress", "allowed", "answering", "replying"]
-
 logger = logging.getLogger("streamfw")
 GROUP = "replies"
 INBOX = "streamfw-reply-inbox"

@@ -22,8 +22,6 @@ from .preparing import Preparer
 from .replies import ReplyInbox
 from .targets import Targets
 
-__all__ = ["Requester"]
-
 
 class Requester:
     """Publishes the requests and replies of one broker. `inbox` returns the broker's inbox while the app runs."""

@@ -16,8 +16,6 @@ from streamfw.unit_of_work import CURRENT_UNIT
 
 from .destination import Destination
 
-__all__ = ["AwaitedConnection", "Target", "Targets"]
-
 _TO_JOIN = (
     "from a second App, pass using=current_transaction(), and for another broker, make the handler's database the "
     "app's `store`"

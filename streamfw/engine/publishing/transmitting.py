@@ -31,8 +31,6 @@ from .destination import Destination
 from .targets import AwaitedConnection, Target, Targets
 from .unheard import judged, judged_all
 
-__all__ = ["Transmitter", "send"]
-
 FEW = 100
 WAITING = 100_000
 WAITING_BYTES = 256 * 1024 * 1024

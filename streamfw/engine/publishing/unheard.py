@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from streamfw.errors import PublishError, Unroutable
 from streamfw.message import Outgoing
 
-__all__ = ["judged", "judged_all"]
-
 
 def judged(message: Outgoing, error: PublishError | None, in_code: bool = True) -> PublishError | None:
     """Return None instead of `Unroutable` if the publisher allows that. Otherwise the error names the remedies.

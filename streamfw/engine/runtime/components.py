@@ -9,8 +9,6 @@ from collections.abc import Callable, Sequence
 from streamfw.component import Component, RunningApp
 from streamfw.contracts.supervisor import Supervisor, supervisor_of
 
-__all__ = ["RunningComponents"]
-
 logger = logging.getLogger("streamfw")
 GRACE = 5.0  # seconds that cancelled work and `close` may take
 

@@ -19,8 +19,6 @@ from .holding.holds import Holds
 from .state.life import Life
 from .state.plan import Plan
 
-__all__ = ["Control"]
-
 COMMIT = 5.0  # seconds that `commit_finished` waits for the source
 
 

@@ -30,8 +30,6 @@ from .working.shared_workers import SharedWorkerPool
 from .working.turns import RetryLine
 from .working.workers import PoolEvents, WorkerPool
 
-__all__ = ["Flow"]
-
 PAUSE = (0.05, 0.5)  # range of seconds before a message without an outcome runs again
 REST = (0.5, 1.5)  # range of seconds before the next transaction, after one could not be opened
 KEPT: Final = 0.2  # seconds until a delivery that `keep_waiting` holds back is looked at again

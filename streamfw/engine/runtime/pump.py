@@ -35,8 +35,6 @@ from .holding.holds import Holds
 from .state.life import Life, Phase
 from .state.plan import Plan
 
-__all__ = ["Pump"]
-
 GRACE = 5.0  # seconds for the last settlements after the handlers' deadline
 _LOOK = 1.0  # seconds between two releases in a pause; a fetch that was under way may bring more messages
 

@@ -36,8 +36,6 @@ from streamfw.util.printable import one_line
 from .connecting.reachability import Reachability
 from .state.plan import Recorder
 
-__all__ = ["Settler"]
-
 PACE = 8.0  # times the duration of the last settlement
 MOST_PACE = 0.02  # seconds
 BLOCKED = 0.5  # seconds before a settlement is retried that the server holds up

@@ -19,8 +19,6 @@ from streamfw.contracts.slot import Slot
 
 from .fetch_line import FetchLine
 
-__all__ = ["Crew"]
-
 _HORIZON: Final = 0.1  # seconds of work to fetch ahead
 _WEIGHT: Final = 0.1  # of the latest call in the mean duration
 _SHORTEST: Final = 1e-5  # seconds that a call counts at least

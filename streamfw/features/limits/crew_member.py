@@ -25,8 +25,6 @@ from streamfw.contracts.slot import Slot
 
 from .crew import Crew
 
-__all__ = ["CrewMember"]
-
 Need: TypeAlias = Literal["pool", "limiter", "source"]
 
 _RESERVED: Final = 1.0  # seconds for which a source keeps its place without asking again

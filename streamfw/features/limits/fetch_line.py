@@ -21,8 +21,6 @@ from heapq import nsmallest
 from itertools import islice
 from typing import Final, Protocol
 
-__all__ = ["FetchLine"]
-
 PACE: Final = 0.025  # seconds in which a called subscription usually gets its messages
 
 

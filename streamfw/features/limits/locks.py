@@ -29,8 +29,6 @@ from streamfw.contracts.supervisor import DONE, Pause, Supervisor
 from .limiter import Limiter, _is_lock
 from .reservations import MOST, Reservations
 
-__all__ = ["limiter_of"]
-
 _TICK: Final = 0.05  # seconds between two looks; the gate decides when the store is asked again
 _PATIENCE: Final = 10.0  # seconds for which a worker waits for a turn; the holder may need that worker
 

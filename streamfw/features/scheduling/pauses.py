@@ -10,8 +10,6 @@ from streamfw.errors import BrokerRefused
 
 from .schedule import Schedule
 
-__all__ = ["Reader", "is_paused"]
-
 
 class Reader(Protocol):
     """The subscriber that handles the firings of a schedule."""

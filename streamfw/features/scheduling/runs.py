@@ -14,8 +14,6 @@ from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerError
 from streamfw.util.clock import wall_time
 
-__all__ = ["last_run", "note_run", "time_of"]
-
 logger = logging.getLogger("streamfw")
 _NEVER: Final = 0.0
 

@@ -13,8 +13,6 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from streamfw.util.django_zone import zone_other_than_utc
 
-__all__ = ["MOST", "NO_ZONE", "Cron", "Every", "Missed", "Overlap", "Schedule"]
-
 Missed: TypeAlias = Literal["once", "skip", "all"]
 """What happens to firings that were due while no process ran: one for all of them, none, or each."""
 Overlap: TypeAlias = Literal["allow", "skip"]

@@ -33,8 +33,6 @@ from .pauses import Reader, is_paused
 from .runs import note_run
 from .schedule import Schedule
 
-__all__ = ["Scheduled", "Scheduler", "fire_now"]
-
 logger = logging.getLogger("streamfw")
 _LOOK: Final = 60.0  # seconds until the wall clock is read again
 _PAUSED: Final = 2.0  # seconds between two looks whether a pause has ended

@@ -22,8 +22,6 @@ from .inspection import leased, waiting_in
 from .replica import Replica
 from .requests import Finish, Request, Trim
 
-__all__ = ["SharedRemoval"]
-
 Publish: TypeAlias = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
 _BYTES: Final = 1 << 26  # of one read
 _SEARCHED: Final = 10_000  # waiting messages among which an id is looked for, to refuse it

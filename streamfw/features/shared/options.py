@@ -15,8 +15,6 @@ from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.util.conversions import member_value
 
-__all__ = ["Shared"]
-
 
 class Named(Protocol):
     """A broker's source object for a log."""

@@ -26,8 +26,6 @@ from streamfw.outcome.asking import messages_of
 from streamfw.unit_of_work import add_step
 from streamfw.vocabulary.middleware import Next
 
-__all__ = ["Mode"]
-
 _HELD_BACK: Final = 0.1  # seconds until the next try, while an earlier message of the lane waits for its mark
 
 

@@ -20,8 +20,6 @@ from streamfw.outcome import Retry
 
 from .base import Mode
 
-__all__ = ["ClaimMode"]
-
 
 class ClaimMode(Mode):
     """The store answers with the ids that are *taken*: 0 for a mark, or the seconds left of another process's claim."""

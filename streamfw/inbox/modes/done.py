@@ -15,8 +15,6 @@ from streamfw.message import Message
 
 from .base import Mode
 
-__all__ = ["DoneMode"]
-
 
 class DoneMode(Mode):
     """Uses the store outside of any transaction of the handler."""

@@ -36,8 +36,6 @@ from streamfw.vocabulary.middleware import Next
 
 from .base import Mode
 
-__all__ = ["TransactionalMode"]
-
 
 class TransactionalMode(Mode):
     """The methods are in the order in which a message meets them.

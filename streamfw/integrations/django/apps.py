@@ -26,8 +26,6 @@ from .pools import check_pools, pool_advice
 from .real_databases import note_real_databases
 from .write_locks import lock_at_begin
 
-__all__ = ["StreamfwConfig"]
-
 
 class StreamfwConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     """Passes Django's settings to streamfw, creates its tables, and looks after database connections in its threads."""

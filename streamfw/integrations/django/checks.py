@@ -16,8 +16,6 @@ from .configured import Configured, configured_brokers
 from .migrating import RUNNING, states_in
 from .urls import alias_of, in_memory
 
-__all__ = ["check_brokers", "check_imports", "check_tables"]
-
 _DRIVERS = {"postgresql": ("psycopg",), "mysql": ("MySQLdb", "pymysql")}
 
 

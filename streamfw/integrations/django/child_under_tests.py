@@ -15,8 +15,6 @@ from streamfw.util.django_tests import PytestDjango
 from .real_databases import has_test_database
 from .urls import Database, in_memory
 
-__all__ = ["preparation"]
-
 
 def preparation() -> Callable[[], None]:
     """Return the function that a child calls before it imports anything of the project. It can be pickled."""

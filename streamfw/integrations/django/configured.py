@@ -13,8 +13,6 @@ from streamfw.config.reading import read
 from streamfw.errors import ConfigError
 from streamfw.util.django_setup import has_tasks
 
-__all__ = ["Configured", "configured_brokers"]
-
 
 class Configured(NamedTuple):
     """A broker in the settings. `path` is its place there."""

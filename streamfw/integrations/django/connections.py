@@ -24,8 +24,6 @@ from streamfw.engine.runtime.offload.around import wrap_calls
 
 from .stuck_tasks import StuckTasks
 
-__all__ = ["look_after_connections"]
-
 _STUCK_TASKS = StuckTasks()
 _THREAD = threading.local()
 

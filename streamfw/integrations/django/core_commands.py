@@ -16,8 +16,6 @@ from django.core.management.base import CommandError
 
 from .migrating import State, states_in
 
-__all__ = ["LABEL", "NAME", "extended_command", "known_states"]
-
 LABEL: Final = "streamfw"
 NAME: Final = "tables"
 

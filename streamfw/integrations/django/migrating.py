@@ -23,8 +23,6 @@ from .configured import Configured, configured_brokers
 from .real_databases import same_database
 from .urls import address_of_database, alias_of
 
-__all__ = ["RUNNING", "Run", "State", "create_tables", "states_in"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -15,8 +15,6 @@ from streamfw.errors import StreamError
 from streamfw.util.django_setup import has_tasks
 from streamfw.util.functions import name_of
 
-__all__ = ["check_pools", "pool_advice"]
-
 _DEFAULT_SIZE = 4  # `min_size` of psycopg_pool, which is also the limit unless `max_size` is given
 
 

@@ -22,14 +22,6 @@ from streamfw.errors import ConfigError
 
 from .urls import Database, address_of_database
 
-__all__ = [
-    "has_test_database",
-    "note_real_databases",
-    "real_alias_of",
-    "same_database",
-    "test_alias_of",
-]
-
 _PRINT_NAMES: Final = """
 import json, sys
 sys.path[:], sys.argv[:] = json.loads(sys.argv[1])

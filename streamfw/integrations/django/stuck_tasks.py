@@ -20,8 +20,6 @@ from streamfw.broker import Delivery
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.util.django_setup import task_aliases
 
-__all__ = ["StuckTasks"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -22,8 +22,6 @@ from django.db.utils import load_backend
 from streamfw.config.brokers import make_broker
 from streamfw.errors import ConfigError
 
-__all__ = ["USED", "Database", "address_of_database", "alias_of", "in_memory", "url_of", "url_of_database", "vendor_of"]
-
 Database = Mapping[str, Any]
 """One entry of ``settings.DATABASES``."""
 

@@ -19,8 +19,6 @@ from streamfw.util import handler_process
 from .configured import configured_brokers
 from .urls import USED, alias_of
 
-__all__ = ["lock_at_begin", "locking_in_test_thread"]
-
 
 def lock_at_begin(connection: BaseDatabaseWrapper, **_: object) -> None:
     """Receives ``connection_created``. The option ``transaction_mode`` overrides this, and views stay as they are."""

@@ -6,8 +6,6 @@ import ipaddress
 import re
 from typing import Final
 
-__all__ = ["host_of", "is_address", "is_loopback"]
-
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9.]+))(?::\d+)?")
 
 

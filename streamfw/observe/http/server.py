@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-__all__ = ["OneProcess", "Processes", "address_of", "listening_at", "serving"]
 
 logger = logging.getLogger("streamfw")
 _END: Final = 5.0  # seconds for the last answers

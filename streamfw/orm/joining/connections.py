@@ -32,8 +32,6 @@ from .scope import Scope, current_scope
 from .turns import EVERYTHING, Reservation
 from .unflushed import has_changes
 
-__all__ = ["Guest", "Host"]
-
 T = TypeVar("T")
 _STRICTNESS: Final = {"REPEATABLE READ": 1, "SERIALIZABLE": 2}
 _CONFLICT: Final = "the database asks to repeat the transaction, and a session cannot do that alone"

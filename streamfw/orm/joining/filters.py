@@ -20,8 +20,6 @@ from sqlalchemy.sql import visitors
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["IdentityKey", "KeptMembers", "members_of", "needs_its_query", "note_filters", "relationships_with_members"]
-
 IdentityKey = tuple[type, tuple[object, ...], object]
 _Relationship = RelationshipProperty[object]
 

@@ -18,8 +18,6 @@ from .scope import Scope, current_scope
 from .stale import SessionUse
 from .unflushed import has_changes
 
-__all__ = ["admit_guests"]
-
 
 @cache
 def admit_guests() -> None:

@@ -18,8 +18,6 @@ from streamfw.orm.escapes import warn_once
 
 from .unflushed import UnflushedChanges, end_empty_transaction, has_changes
 
-__all__ = ["KeptSessions"]
-
 _NOT_CLOSED: Final = (
     "a joined session still has objects from a failed attempt, so their changes can be lost or stored twice. Close the "
     "session in each message: call remove() of a scoped session, call close(), or open it in a `with` block"

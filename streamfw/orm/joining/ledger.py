@@ -23,8 +23,6 @@ from streamfw.errors import BrokerRefused
 from streamfw.orm.effects import Effect
 from streamfw.util.user_code import user_place
 
-__all__ = ["Ledger", "Work"]
-
 _PREFIX: Final = "streamfw_joined_"
 _MIXED: Final = (
     "a session that has written was rolled back, or closed without a commit. That would also undo what the handler has "

@@ -20,8 +20,6 @@ from streamfw.brokerkit.private.sqlalchemy import withhold_commit_listeners
 from streamfw.orm.escapes import warn_once
 from streamfw.util.functions import function_of, name_of
 
-__all__ = ["LateListeners"]
-
 Info: TypeAlias = dict[object, object]
 Loaded: TypeAlias = dict[int, tuple[object, dict[str, object]]]  # by id, because a model need not be hashable
 Listener: TypeAlias = Callable[[Session], object]

@@ -27,7 +27,6 @@ from .stale import correct_in_this_thread
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncConnection
 
-__all__ = ["JoiningLoan", "with_guests"]
 
 _BLOCKING_DRIVER = (
     "the handler's transaction runs on the blocking engine of Sessions(join=True), so async code cannot use its "

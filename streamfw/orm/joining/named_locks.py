@@ -8,8 +8,6 @@ from streamfw.orm.effects import Statement
 from streamfw.orm.escapes import warn_once
 from streamfw.util.user_code import user_place
 
-__all__ = ["NamedLocks"]
-
 _REMEDIES: Final = {
     "pg_advisory_lock": "pg_advisory_xact_lock()",
     "pg_advisory_lock_shared": "pg_advisory_xact_lock_shared()",

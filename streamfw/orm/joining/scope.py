@@ -34,8 +34,6 @@ from .stale import SessionUse, correct_if_stale, mark_stale, moment
 from .turns import Mutex, Reservation
 from .unflushed import UnflushedChanges
 
-__all__ = ["Scope", "current_scope", "let_take_turns"]
-
 T = TypeVar("T")
 _BLOCKS_LOOP: Final = (
     "a blocking session would stop the event loop, which the transactions of other handlers need to release their "

@@ -45,8 +45,6 @@ from streamfw.brokerkit.private import sqlalchemy as private
 from .filters import IdentityKey, KeptMembers
 from .stand_ins import SeenValues, names_with_stand_ins, refresh, unload_changed
 
-__all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
-
 _Names = dict[InstanceState[object], set[str]]
 _UNKNOWN: Final[object] = LoaderCallableStatus.NO_VALUE
 

@@ -25,8 +25,6 @@ from streamfw.brokerkit.private import sqlalchemy as private
 
 from .filters import members_of, needs_its_query, relationships_with_members
 
-__all__ = ["SeenValues", "names_with_stand_ins", "refresh", "unload_changed"]
-
 _State = InstanceState[object]
 
 KEPT_CORRECTIONS: Final = 10

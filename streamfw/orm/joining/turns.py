@@ -22,8 +22,6 @@ from typing import Final
 
 from sqlalchemy import util
 
-__all__ = ["EVERYTHING", "Mutex", "Reservation"]
-
 PATIENCE = 1.0  # seconds
 PATIENCE_WITH_LOCKS = 10.0
 EVERYTHING: Final = "*"

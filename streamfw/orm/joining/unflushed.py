@@ -19,8 +19,6 @@ from sqlalchemy.orm.collections import collection_adapter
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["UnflushedChanges", "end_empty_transaction", "has_changes"]
-
 _State = InstanceState[object]
 
 

@@ -10,8 +10,6 @@ from streamfw.engine.assembly.parameters.parameter_reader import ParameterReader
 from streamfw.engine.assembly.parameters.whole_messages import is_messages, mentions_message
 from streamfw.message import Message, Tombstone
 
-__all__ = ["BodyDecoding", "DecoderOfSource", "body_decoding"]
-
 DecoderOfSource: TypeAlias = Callable[[Any], Callable[[Any], Any] | None]
 """Returns a source's own decoder for an annotation, or None if the codec decodes the bodies of that source."""
 

@@ -18,8 +18,6 @@ from streamfw.vocabulary.middleware import Call
 
 from .body_decoding import BodyDecoding
 
-__all__ = ["generate_call"]
-
 
 def generate_call(reader: ParameterReader, body: BodyDecoding, *, by_keyword: bool, answers: bool) -> Call:
     """Generate the call. Its global variables are `reader.names`.

@@ -25,8 +25,6 @@ from streamfw.vocabulary.cases import OTHERWISE, By, Cases, is_outcome
 from streamfw.vocabulary.middleware import Call
 from streamfw.vocabulary.parameters import Header
 
-__all__ = ["Switching", "TypeReader", "type_reader"]
-
 TypeReader: TypeAlias = Callable[[Message], object]
 _MOST_LOGGED: Final = 20  # types without a case; publishers may send any number of them
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-__all__ = ["Exchange", "bindings_of"]
-
 
 class Exchange(Protocol):
     """An exchange of RabbitMQ."""

@@ -23,8 +23,6 @@ from .ignored_constraints import ignored_constraints
 from .lost_outcomes import lost_outcomes
 from .unread_fields import unread_fields
 
-__all__ = ["handler_warnings"]
-
 
 def handler_warnings(d: Declaration, compiled: Compiled, transaction: TransactionPlan) -> list[str]:
     """Return the warnings for a subscriber that has no mistakes."""

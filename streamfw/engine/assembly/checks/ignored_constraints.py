@@ -15,8 +15,6 @@ from streamfw.codec.pydantic_bodies import classes_for_msgspec, is_mark
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.util.signatures import signature_of
 
-__all__ = ["ignored_constraints"]
-
 
 def ignored_constraints(handler: Callable[..., object], compiled: Compiled) -> Iterator[str]:
     """Yield a warning for each such parameter of a handler, and for each such field of its body."""

@@ -18,8 +18,6 @@ from streamfw.outcome import DeadLetter, Drop, Reject, Retry
 from streamfw.util.bytecode import drops_results, may_return_a_value, span_of
 from streamfw.util.functions import function_of
 
-__all__ = ["lost_outcomes"]
-
 _NOT_ACK = (Retry, Drop, DeadLetter, Reject)
 
 

@@ -15,8 +15,6 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .bindings import bindings_of
 
-__all__ = ["wildcard_warnings", "with_source_advice", "with_wildcard_advice"]
-
 _PLACEHOLDER: Final = re.compile(r"\{[A-Za-z_]\w*\}")  # of FastStream; a regular expression has digits there
 _BOUND: Final = "{amqp}.RabbitQueue(.., exchange={amqp}.Exchange(..))"
 _OURS: Final = {  # by the name of the other library's class; a scheme in braces stands for its broker's package

@@ -15,8 +15,6 @@ from streamfw.vocabulary.parameters import Header
 
 from .declaration_checks import option_mistakes
 
-__all__ = ["check_switch"]
-
 
 def check_switch(d: Declaration, switch: Cases, is_transactional: bool, findings: Findings) -> None:
     """Report the mistakes of a switch at its own line, and those of each case at the line of its handler."""

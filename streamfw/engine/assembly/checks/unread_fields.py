@@ -10,8 +10,6 @@ from streamfw.codec.pydantic_bodies import config_of, fields_of, models_in, take
 if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
 
-__all__ = ["unread_fields"]
-
 
 def unread_fields(body: object) -> Iterator[str]:
     """Yield a warning for each such field in the annotation of a body. A publish writes the fields by alias."""

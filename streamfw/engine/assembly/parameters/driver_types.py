@@ -14,8 +14,6 @@ from streamfw.util.functions import Place
 
 from .unit_types import class_of
 
-__all__ = ["driver_mistake"]
-
 _SCHEMES: Final = {
     **dict.fromkeys(("asyncpg", "psycopg", "psycopg2", "psycopg_pool", "aiopg"), "postgres"),
     **dict.fromkeys(("sqlite3", "aiosqlite"), "sqlite"),

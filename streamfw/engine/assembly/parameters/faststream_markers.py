@@ -7,8 +7,6 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final, get_args
 
-__all__ = ["faststream_mistake", "reads_context"]
-
 _MESSAGE: Final = "take streamfw's Message instead"
 _STATE: Final = "yield the value in the app's lifespan, and take Annotated[<its type>, State]"
 _PUBLISHER: Final = 'take Annotated[Publisher[...], "a name"] instead'

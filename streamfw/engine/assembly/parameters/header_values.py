@@ -12,8 +12,6 @@ from streamfw.codec.pydantic_bodies import adapter, complaint, find, is_mark
 from streamfw.errors import ArgumentError
 from streamfw.message import Headers
 
-__all__ = ["constrained", "header_getter"]
-
 
 def constrained(kind: Any, markers: tuple[Any, ...]) -> Any:
     """Return the type with those markers that limit its values, such as ``Field(gt=0)`` or ``msgspec.Meta(gt=0)``."""

@@ -45,8 +45,6 @@ from .providers import dependency_in
 from .unit_types import class_of, session_base, session_in
 from .whole_messages import element_of, is_message, is_messages
 
-__all__ = ["ALL_MESSAGES", "BODY", "ParameterReader", "may_be_none"]
-
 BODY: Final = "_body"
 """The variable of the generated call that has the decoded body."""
 ALL_MESSAGES: Final = "take list[Message], whose elements have the headers, key and attempt of each message"

@@ -31,8 +31,6 @@ from streamfw.util.signatures import signature_of
 
 from .providers import Fresh, Provider
 
-__all__ = ["provided"]
-
 
 def provided(handler: Callable[..., Any], needs: Mapping[str, Provider]) -> Callable[..., Any]:
     """Return a function like `handler`, whose keywords also have the values that its providers ask for. `needs` has

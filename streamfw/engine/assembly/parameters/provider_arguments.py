@@ -23,8 +23,6 @@ from .providers import Fresh, Provider, dependency_in, marker_in
 from .unit_types import class_of, session_base
 from .whole_messages import element_of, is_messages, mentions_message, takes_batch
 
-__all__ = ["Providers", "read_providers"]
-
 _OF_HTTP = ("starlette.", "fastapi.")
 _OF_QUERIES = (str, int, float, bool)
 

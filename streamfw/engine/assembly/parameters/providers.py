@@ -19,8 +19,6 @@ from streamfw.codec.type_hints import unmarked
 from streamfw.util.functions import function_of, name_of
 from streamfw.util.signatures import signature_of
 
-__all__ = ["OVERRIDES", "Fresh", "Provider", "dependency_in", "marker_in"]
-
 OVERRIDES: Final[ContextVar[Mapping[Any, Callable[..., Any]]]] = ContextVar("streamfw_overrides")
 """Providers and their replacements, while a `TestApp` builds its app."""
 

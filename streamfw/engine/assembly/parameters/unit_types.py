@@ -15,8 +15,6 @@ from streamfw.vocabulary.parameters import UnitConnection
 
 from .providers import Provider, dependency_in
 
-__all__ = ["class_of", "needs_transaction", "session_base", "session_in", "sessions_of"]
-
 
 def class_of(hint: object) -> type | None:
     """Return the class in ``T``, ``T[..]`` or ``T | None``. None for other annotations."""

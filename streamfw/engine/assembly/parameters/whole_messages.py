@@ -9,8 +9,6 @@ from typing import Any, get_args, get_origin
 from streamfw.codec.type_hints import parts_of, unmarked, without_none
 from streamfw.message import Message, MessageBatch
 
-__all__ = ["element_of", "is_message", "is_messages", "mentions_message", "takes_batch"]
-
 
 def element_of(hint: Any) -> Any:
     """Return the type of the elements if a list fits the annotation, and otherwise None."""

@@ -27,8 +27,6 @@ from streamfw.vocabulary.declaration import Declaration
 from .outbox_use import OutboxUse
 from .store_use import StoreUse
 
-__all__ = ["JobUse", "is_finished"]
-
 
 def is_finished(annotation: object) -> bool:
     """Return whether a body is the message that follows a set."""

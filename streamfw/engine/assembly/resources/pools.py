@@ -14,8 +14,6 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .store_use import StoreUse
 
-__all__ = ["Pools"]
-
 
 def _has_pool(broker: Broker) -> bool:
     return SqlStore.of(broker.new_connection()).has_pool

@@ -18,8 +18,6 @@ from streamfw.vocabulary.declaration import Declaration, PublishTarget
 
 from .services import Services
 
-__all__ = ["PublisherUse", "unread_warnings"]
-
 
 class PublisherUse:
     """The `publishers` of one app, and the `sync_publishers` that wrap some of them for handlers in threads."""

@@ -30,8 +30,6 @@ from .pools import Pools
 from .store_use import StoreUse, store_mistakes
 from .transactions import TransactionUse
 
-__all__ = ["Services", "make_services"]
-
 
 class Services(msgspec.Struct, frozen=True, kw_only=True):
     """The shared parts of one app.

@@ -25,8 +25,6 @@ from streamfw.util.addresses import same_broker
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Middleware
 
-__all__ = ["StoreUse", "store_mistakes"]
-
 _NEEDED: Final = (Transactions, MarkStore, ScheduleStore, RateStore, UniqueMessages)
 
 

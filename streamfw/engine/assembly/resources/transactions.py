@@ -30,8 +30,6 @@ from streamfw.util.functions import place_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["TransactionUse"]
-
 _IF_NOT_INSTALLED = {
     "psycopg": "a Session needs psycopg 3: pip install 'psycopg[binary]'",
     "pymysql": "a Session on MySQL needs PyMySQL: pip install pymysql",

@@ -15,8 +15,6 @@ from streamfw.errors import ArgumentError
 from streamfw.message import ORIGIN_GROUP
 from streamfw.vocabulary.declaration import Declaration
 
-__all__ = ["watches_of"]
-
 logger = logging.getLogger("streamfw")
 _KEYLESS: Final = 10  # messages
 _NO_KEYS: Final = (

@@ -17,8 +17,6 @@ from streamfw.vocabulary.cases import is_outcome
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
 from streamfw.vocabulary.middleware import Middleware
 
-__all__ = ["applicable", "for_broadcast"]
-
 
 def for_broadcast(
     d: Declaration, is_transactional: bool, broker: Broker, findings: Findings

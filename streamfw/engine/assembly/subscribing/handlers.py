@@ -27,8 +27,6 @@ from streamfw.vocabulary.lifespan import may_yield
 from streamfw.vocabulary.middleware import Call
 from streamfw.vocabulary.template import placeholders_in
 
-__all__ = ["HandlerCompiler"]
-
 
 class HandlerCompiler:
     """Makes the innermost call of each subscriber: the handler with its arguments, and the use of its result.

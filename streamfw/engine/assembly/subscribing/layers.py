@@ -41,8 +41,6 @@ from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_ba
 
 from .letter_handlers import skipping_committed
 
-__all__ = ["layered"]
-
 
 def layered(
     d: Declaration,

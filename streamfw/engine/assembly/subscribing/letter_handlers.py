@@ -39,8 +39,6 @@ from streamfw.util.functions import function_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Middleware
 
-__all__ = ["batch_mistakes", "inheriting", "letter_handler_of", "letter_warnings", "skipping_committed", "waiting_name"]
-
 _LEAST_ATTEMPTS: Final = 5  # a crash uses one, and must not cost the refund of a subscriber with ``attempts=1``
 _CHANGING_ROLES: Final = ("attempts", "due", "leased_until", "error", "status", "done", "headers", "created")
 

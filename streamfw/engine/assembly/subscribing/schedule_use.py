@@ -15,8 +15,6 @@ from streamfw.features.scheduling.schedule import Schedule
 from streamfw.features.scheduling.scheduler import Scheduled
 from streamfw.vocabulary.declaration import Declaration
 
-__all__ = ["as_subscriber", "schedule_mistakes", "scheduled"]
-
 
 def scheduled(d: Declaration, schedule: Schedule, group: str) -> Scheduled:
     """Return a handler's schedule together with the name of its queue."""

@@ -49,8 +49,6 @@ from .schedule_use import as_subscriber, schedule_mistakes, scheduled
 from .subscriptions import SubscriptionDraft
 from .template_use import model_mistakes, sample_of, with_values
 
-__all__ = ["SubscriberBuilder"]
-
 
 class _Resolved(NamedTuple):
     """A subscriber whose transaction and limits are decided. `capabilities` are those of its source."""

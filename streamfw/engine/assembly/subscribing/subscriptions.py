@@ -11,8 +11,6 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .letter_handlers import waiting_name
 
-__all__ = ["SubscriptionDraft"]
-
 
 class SubscriptionDraft:
     """The one `subscription` of a subscriber, while its transaction and its limits are being decided.

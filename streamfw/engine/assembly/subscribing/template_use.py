@@ -19,8 +19,6 @@ from streamfw.engine.assembly.resources.services import Services
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.template import Template, filled, placeholders_in, template_mistakes, values_in
 
-__all__ = ["model_mistakes", "models_for", "sample_of", "with_templates", "with_values"]
-
 
 def with_templates(declared: Sequence[Declaration], findings: Findings) -> Iterator[Declaration]:
     """Yield the declarations, with `template` set where the source is one. Report and leave out wrong templates."""

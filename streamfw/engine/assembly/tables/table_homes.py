@@ -21,8 +21,6 @@ from streamfw.vocabulary.declaration import Declaration, PublishTarget
 
 from .table_routes import routes_of
 
-__all__ = ["TableHomes"]
-
 
 class TableHomes:
     """The tables of one app. `found_in_store`: tables that were in doubt, and that only the store has.

@@ -8,8 +8,6 @@ from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 
-__all__ = ["route_publisher", "route_subscriber", "routes_of"]
-
 
 def routes_of(broker: Broker | None) -> TableRoutes | None:
     """Return the routes of a broker. None: it cannot have any."""

@@ -28,8 +28,6 @@ from streamfw.vocabulary.middleware import Middleware, Next
 
 from .second_look import Refused, refuse
 
-__all__ = ["undoing_failed_calls"]
-
 _GIVEN_UP: Final = "another call of this middleware has failed"
 
 

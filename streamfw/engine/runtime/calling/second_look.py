@@ -24,8 +24,6 @@ from streamfw.errors.endings import ends_app
 from streamfw.outcome import NotYet
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["Refused", "look", "look_from_thread", "looking", "looking_from_thread", "refusable", "refuse"]
-
 _ANSWER: Final = 1.0  # seconds that a thread waits for the event loop to check the claims
 
 

@@ -18,8 +18,6 @@ from streamfw.observe.logs import SubscriberLog
 
 from .prefetch import Prefetch
 
-__all__ = ["Room"]
-
 QUIET: Final = 60.0  # seconds between two warnings about waiting messages
 LEAST_ROOM: Final = 0.25  # the share of the room that a fetch needs while a settlement runs
 

@@ -20,8 +20,6 @@ from streamfw.errors import BrokerError, BrokerUnavailable
 
 from .reachability import Arrival, Reachability
 
-__all__ = ["LateBrokers"]
-
 logger = logging.getLogger("streamfw")
 
 

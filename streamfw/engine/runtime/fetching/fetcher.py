@@ -14,8 +14,6 @@ from streamfw.errors import BrokerClosed, BrokerError
 from .reopener import Reopener
 from .surplus import Surplus
 
-__all__ = ["Fetcher"]
-
 TICK = 1.0  # seconds between two adaptations of the prefetch
 SOON = 0.2  # seconds after a large fetch until an extra adaptation, which notices slow handlers early
 

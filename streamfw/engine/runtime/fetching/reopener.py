@@ -12,8 +12,6 @@ from streamfw.engine.runtime.state.life import Life
 from streamfw.engine.runtime.state.plan import Plan
 from streamfw.errors import BrokerError
 
-__all__ = ["Reopener"]
-
 CALM = 30.0  # seconds after which a reopened source counts as healthy
 
 

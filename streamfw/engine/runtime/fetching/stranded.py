@@ -25,8 +25,6 @@ from streamfw.engine.runtime.state.troubles import OPENING
 from streamfw.errors import CodecUnavailable
 from streamfw.observe.logs import SubscriberLog
 
-__all__ = ["Stranded"]
-
 PATIENCE = 10.0  # seconds
 REST = 3.0  # seconds between giving back and the next probe
 

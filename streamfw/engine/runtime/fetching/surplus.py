@@ -13,8 +13,6 @@ from streamfw.outcome import RELEASE
 
 from .stranded import Stranded
 
-__all__ = ["Surplus"]
-
 REMEMBERED: Final = 10_000  # released messages with a turn; another process may have ended them
 
 

@@ -22,8 +22,6 @@ from streamfw.util.quantities import age, counted
 from .owners import owner_health
 from .stall_evidence import Stall
 
-__all__ = ["Examiner"]
-
 SLOW = 1.0  # seconds after which a handler is worth naming
 CROWDED = 5.0  # seconds without a fetch until messages that wait for a limit count as blocking the others
 

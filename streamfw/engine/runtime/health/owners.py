@@ -7,8 +7,6 @@ from collections.abc import Callable
 from streamfw.broker import Health
 from streamfw.contracts.supervisor import supervisor_of
 
-__all__ = ["owner_health"]
-
 
 def owner_health(owner: object, ask: Callable[[], Health]) -> Health:
     """Return the problem of the owner's tasks, or else its own answer. Thread-safe."""

@@ -9,8 +9,6 @@ import logging
 from collections.abc import Callable, Collection, Hashable
 from typing import Final
 
-__all__ = ["Stall"]
-
 logger = logging.getLogger("streamfw")
 BACKLOG: Final = 20  # With this many due messages and no order, every working process would get some.
 

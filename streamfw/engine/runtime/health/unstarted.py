@@ -15,8 +15,6 @@ from streamfw.observe.due_times import earliest_due
 from streamfw.observe.outbox_queues import outbox_wait
 from streamfw.util.clock import wall_time
 
-__all__ = ["Unstarted"]
-
 
 class Unstarted:
     """The messages of one pump that wait for a worker, behind a key, for a limit or for their batch.

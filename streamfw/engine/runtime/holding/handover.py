@@ -31,8 +31,6 @@ from streamfw.broker import Delivery
 from streamfw.contracts.slot import HANDOVER, SLOT, Slot
 from streamfw.engine.runtime.working.workers import CANCEL_EVERY
 
-__all__ = ["Handover"]
-
 BLOCKED: Final = 0.75  # seconds by which a timer is late if the event loop was blocked
 _BEAT: Final = 0.25  # seconds; so every block is noticed that can end the shortest lease
 AFTERMATH: Final = 1.0  # seconds after that in which a source notices the loss

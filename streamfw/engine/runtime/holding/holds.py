@@ -19,8 +19,6 @@ from streamfw.engine.runtime.state.plan import Plan
 
 from .handover import Handover
 
-__all__ = ["Holds"]
-
 
 class Holds:
     """The holds of one pump."""

@@ -6,8 +6,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TypeAlias
 
-__all__ = ["around_call", "wrap_calls"]
-
 Around: TypeAlias = "Callable[[], AbstractContextManager[None]]"
 _around: Around = nullcontext
 

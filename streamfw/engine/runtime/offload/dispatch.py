@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from .processes import Processes
     from .threads import Threads
 
-__all__ = ["Offload", "Runner", "end_the_process"]
 
 logger = logging.getLogger("streamfw")
 

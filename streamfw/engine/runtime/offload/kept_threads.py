@@ -24,8 +24,6 @@ from typing import Final, TypeAlias
 from anyio import CapacityLimiter
 from anyio.to_thread import run_sync
 
-__all__ = ["KeptThread", "KeptThreads"]
-
 _LINGER: Final = 0.05  # seconds
 _Work: TypeAlias = Callable[[], None]
 

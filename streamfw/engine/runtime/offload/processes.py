@@ -47,8 +47,6 @@ from streamfw.util.cancellation import outwait
 from .child import HEADER, Setup, framed, pickled_answer, pickled_error
 from .target import Target
 
-__all__ = ["Processes"]
-
 logger = logging.getLogger("streamfw")
 CLOSING = 2.0  # seconds that a child may take to end by itself
 _LOOK = 1.0  # seconds between two checks of the children, in addition to their sockets

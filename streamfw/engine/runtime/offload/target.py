@@ -8,8 +8,6 @@ import msgspec
 
 from streamfw.codec import Codec
 
-__all__ = ["Target"]
-
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
     """A function to run. If `body` names the parameter for the body, the child decodes it. `position` is the

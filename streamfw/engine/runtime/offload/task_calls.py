@@ -30,8 +30,6 @@ from typing import Final
 
 from streamfw.contracts.slot import Slot
 
-__all__ = ["TASK_CALLS", "TaskCall"]
-
 # A thread in asgiref waits for another thread, which would go on beside the next attempt.
 _SHARED: Final = ("streamfw", "logging", "loguru", "importlib", "asgiref", "psycopg_pool")
 _WITH_LOCKS: Final = ("threading", "queue")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Protocol
 
-__all__ = ["ThreadCall"]
-
 
 class ThreadCall(Protocol):
     """The call of a handler in `thread`. With `left`, its worker's next cancellation no longer waits for the thread."""

@@ -7,8 +7,6 @@ from typing import Final
 from streamfw.errors import PublishError
 from streamfw.outcome.deciding import is_broker_trouble
 
-__all__ = ["Blockage", "Blockages", "blockages_of"]
-
 _ATTRIBUTE: Final = "_streamfw_blockage"
 _REMEMBERED: Final = 1000  # names
 

@@ -9,8 +9,6 @@ from typing import Any, Literal, TypeAlias
 from streamfw.broker import Connection, Source, Subscription
 from streamfw.contracts.supervisor import Supervisor, supervisor_of
 
-__all__ = ["Life", "Phase"]
-
 Phase: TypeAlias = Literal["starting", "live", "draining", "stopped"]
 
 

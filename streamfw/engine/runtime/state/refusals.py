@@ -20,8 +20,6 @@ from streamfw.util.quantities import age, counted
 
 from .blockages import Blockage, blockages_of
 
-__all__ = ["Refusals"]
-
 LASTS = 5.0  # seconds since its first refusal until a message counts as blocked
 PUBLISHES_WITHIN = 60.0  # seconds after which an attempt that still runs no longer counts as refused
 _RETURNS: Final = 5.0  # seconds that a due retry may take to come back from its broker

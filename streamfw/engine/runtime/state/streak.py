@@ -30,8 +30,6 @@ from streamfw.util.quantities import age
 
 from .refusals import Refusals
 
-__all__ = ["Streak"]
-
 KEYS: Final = 5
 LASTS = 5.0  # seconds
 STALE: Final = 600.0  # seconds without a failure until it is no longer reported; twice the longest default backoff

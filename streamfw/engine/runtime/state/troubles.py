@@ -8,8 +8,6 @@ from typing import Final
 from streamfw.errors import BrokerError
 from streamfw.observe.logs import SubscriberLog
 
-__all__ = ["OPENING", "Troubles"]
-
 OPENING: Final = "starting handlers"
 """The activity that fails if a handler's transaction cannot be opened, or if its codec is unavailable."""
 

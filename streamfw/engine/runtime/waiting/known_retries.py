@@ -19,8 +19,6 @@ from streamfw.contracts.administration import RetryingMessage
 from streamfw.observe.diagnosis import WaitingRetry
 from streamfw.util.printable import one_line
 
-__all__ = ["MOST_RETRIES", "KnownRetries"]
-
 MOST_RETRIES = 1000
 
 

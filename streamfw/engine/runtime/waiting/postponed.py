@@ -9,8 +9,6 @@ from streamfw.engine.runtime.state.plan import Plan
 
 from .lanes import Lanes
 
-__all__ = ["Postponed"]
-
 
 class Postponed:
     """The due times of one pump, by the plan's clock. See `PumpControl.postpone`."""

@@ -44,8 +44,6 @@ from streamfw.engine.runtime.pump import Pump
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age
 
-__all__ = ["StallWatch"]
-
 logger = logging.getLogger("streamfw")
 LOOKS: Final = 4  # per timeout
 _ANSWER: Final = 10.0  # seconds for the answer of a broker

@@ -29,8 +29,6 @@ from streamfw.outcome import DeadLetter, Drop, Outcome
 from streamfw.util.clock import wall_time
 from streamfw.util.printable import one_line
 
-__all__ = ["Expiry"]
-
 _QUIET: Final = 60.0  # seconds between two log records of one kind
 _SHORT_WAIT: Final = 0.1  # seconds; in a backlog that expires steadily, a batch would otherwise never begin
 _IN_COLUMN: Final = EXPIRES.encode()

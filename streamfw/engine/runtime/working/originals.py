@@ -9,8 +9,6 @@ from typing import TypeAlias
 from streamfw.message import Message
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["Original", "Originals", "always_restoring"]
-
 Original: TypeAlias = tuple[object, ...]
 
 

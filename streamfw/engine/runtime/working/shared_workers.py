@@ -34,8 +34,6 @@ from .batch_workers import BatchWorkerPool
 from .context import unchanged
 from .workers import PoolEvents
 
-__all__ = ["SharedWorkerPool"]
-
 logger = logging.getLogger("streamfw")
 CONTENDED: Final = 20 * LOCK_WAIT  # seconds without sharing after a group may have failed on a lock
 

@@ -21,8 +21,6 @@ from streamfw.engine.runtime.waiting.lanes import Lanes
 
 from .workers import WorkerPool
 
-__all__ = ["RetryLine"]
-
 SEARCHES: Final = 100  # searches of the backlog per round of the line, at most; each reads the whole line
 
 

@@ -28,8 +28,6 @@ from streamfw.util.quantities import age
 
 from .store import LABELS
 
-__all__ = ["Filters", "list_values", "task_values", "time_choices"]
-
 ROWS: Final = 50
 _NAMES: Final = 100  # in the filter
 _SPANS: Final = {"Past hour": timedelta(hours=1), "Past 24 hours": timedelta(days=1), "Past 7 days": timedelta(days=7)}

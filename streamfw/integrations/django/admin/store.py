@@ -24,8 +24,6 @@ from streamfw.jobs.kinds import JobRecord
 from streamfw.util.task_names import is_task_queue
 from streamfw.util.waiting import run_here, with_loop
 
-__all__ = ["LABELS", "Changed", "ask", "change", "queues"]
-
 T = TypeVar("T")
 _PATIENCE: Final = 25.0  # seconds, which is less than gunicorn gives a request
 LABELS: Final = {

@@ -24,8 +24,6 @@ from streamfw.util.task_names import is_task_queue
 from .pages import ROWS, Filters, list_values, task_values, time_choices
 from .store import ask, change, queues
 
-__all__ = ["TaskAdmin"]
-
 _VERBS: Final = {"retry": "retried", "cancel": "cancelled"}
 _REASONS: Final = 5  # of one action, that get a message each
 

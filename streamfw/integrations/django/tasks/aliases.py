@@ -24,8 +24,6 @@ from .api import Task
 from .options import OF_CALL, OF_TASK, declared_options, no_option, task_option_mistakes
 from .periodic import Periodic
 
-__all__ = ["Alias", "database_of_tasks", "sound_aliases"]
-
 _OF_SUBSCRIBER: Final = ("workers", *OF_CALL)
 _OPTIONS: Final = (*_OF_SUBSCRIBER, "keep", "database", "tasks", "schedules")
 _KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")

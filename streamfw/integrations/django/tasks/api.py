@@ -15,18 +15,6 @@ from django.core.exceptions import ImproperlyConfigured
 
 from streamfw.brokerkit.private.django import task_results
 
-__all__ = [
-    "RESULTS",
-    "BaseTaskBackend",
-    "InvalidTask",
-    "Task",
-    "TaskResult",
-    "base",
-    "exceptions",
-    "is_task",
-    "signals",
-]
-
 _PACKAGE: Final = "django.tasks" if find_spec("django.tasks") else "django_tasks"
 if find_spec(_PACKAGE) is None:
     raise ImproperlyConfigured(

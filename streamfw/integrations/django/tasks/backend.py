@@ -34,8 +34,6 @@ from .options import declared_options
 from .registry import find, register
 from .results import REMOVED, removed, result_of
 
-__all__ = ["Backend"]
-
 _LONGEST_DELAY: Final = 10**9  # seconds
 
 

@@ -14,8 +14,6 @@ import msgspec
 
 from streamfw.errors import DecodeError
 
-__all__ = ["Call", "encoded"]
-
 _encode: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
 

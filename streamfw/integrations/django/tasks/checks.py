@@ -23,8 +23,6 @@ from .loading import import_tasks
 from .placement import is_empty, stranded, unchosen
 from .references import reference_mistakes
 
-__all__ = ["messages_about"]
-
 
 def messages_about(alias: Alias) -> Iterator[checks.CheckMessage]:
     """Yield the mistakes of an alias. Those of the project come with the first alias."""

@@ -27,8 +27,6 @@ from .references import named_task
 from .results import result_of
 from .values import arguments, storable
 
-__all__ = ["Children"]
-
 _task_at = cache(named_task)
 
 

@@ -24,8 +24,6 @@ from streamfw.util.task_names import FIRINGS
 from .aliases import Alias, database_of_tasks, sound_aliases
 from .placement import is_empty
 
-__all__ = ["TaskJobs", "broker_of_tasks", "client", "is_database_of_tasks"]
-
 
 class TaskJobs(Jobs):
     """The records of all tasks and their firings. An app has one `Jobs`, so this also serves `others`."""

@@ -18,8 +18,6 @@ from streamfw.util.signatures import signature_of
 
 from .api import Task
 
-__all__ = ["arguments_of", "field_mistakes", "key_mistake", "lock_key", "unique_key"]
-
 _LONGEST: Final = 100  # characters of a key that is stored as it is
 
 

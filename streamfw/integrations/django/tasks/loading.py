@@ -22,8 +22,6 @@ from streamfw.errors import ConfigError
 from .registry import forget
 from .sources import spellings_of_task
 
-__all__ = ["SKIPPED", "Failure", "import_tasks", "load_project"]
-
 SKIPPED: Final = "streamfw.W004"
 
 

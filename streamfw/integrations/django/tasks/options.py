@@ -15,8 +15,6 @@ from streamfw.vocabulary.declaration import declare
 from .api import base
 from .keys import key_mistake
 
-__all__ = ["OF_CALL", "OF_TASK", "Task", "declared_options", "no_option", "task_option_mistakes"]
-
 OF_CALL: Final = ("attempts", "backoff", "timeout")
 OF_TASK: Final = (*OF_CALL, "run_in", "unique", "lock")
 _ELSEWHERE: Final = {

@@ -15,8 +15,6 @@ from .api import base
 from .calls import encoded
 from .options import no_option
 
-__all__ = ["Periodic"]
-
 _KEYS: Final = ("task", "cron", "every", "args", "kwargs", "tz", "missed")
 _EXAMPLE: Final = "{'task': 'shop.tasks.report', 'cron': '0 3 * * *'}"
 

@@ -15,8 +15,6 @@ from streamfw.config.reading import read
 from streamfw.integrations.django.real_databases import same_database
 from streamfw.integrations.django.urls import address_of_database, alias_of, url_of
 
-__all__ = ["is_empty", "stranded", "unchosen"]
-
 
 def is_empty(database: str) -> bool:
     """Return whether an entry of ``settings.DATABASES`` is ``{}``."""

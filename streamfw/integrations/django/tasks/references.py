@@ -14,8 +14,6 @@ from .api import InvalidTask, Task, is_task
 from .keys import arguments_of, field_mistakes
 from .registry import UnknownTask, find
 
-__all__ = ["named_task", "reference_mistakes"]
-
 
 def named_task(path: str) -> Task:
     """Return the task with a path from the settings. Unlike one from the queue, that path may name any module. Raises

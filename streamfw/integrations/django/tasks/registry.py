@@ -23,8 +23,6 @@ from streamfw.errors import MessageError
 from .api import Task, is_task
 from .sources import defines_task, module_of, origins, source_of
 
-__all__ = ["UnknownTask", "find", "forget", "register"]
-
 _MOST_STEPS: Final = 100  # imports and assignments that one search follows
 _tasks: Final[dict[str, Task]] = {}
 

@@ -16,8 +16,6 @@ from .api import RESULTS, Task, TaskResult, base
 from .calls import Call
 from .registry import UnknownTask
 
-__all__ = ["REMOVED", "removed", "result_of"]
-
 REMOVED: Final = "_streamfw_removed"
 """The attribute of a function that stands for a removed task."""
 _STATUS: Final = {"waiting": "READY", "retrying": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}

@@ -44,8 +44,6 @@ from .registry import find
 from .results import removed, result_of
 from .values import BadResult, arguments, storable
 
-__all__ = ["ON_ERROR", "handler_of"]
-
 logger = logging.getLogger("streamfw")
 _LOOK: Final = 0.05  # seconds between two looks whether an async task or a child process has to stop
 

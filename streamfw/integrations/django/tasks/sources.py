@@ -12,8 +12,6 @@ from typing import Final
 
 from django.apps import apps
 
-__all__ = ["defines_task", "module_of", "origins", "source_of", "spellings_of_task"]
-
 _APIS: Final = ("django.tasks", "django.tasks.base", "django_tasks", "django_tasks.base")
 
 

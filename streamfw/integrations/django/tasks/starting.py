@@ -23,8 +23,6 @@ from .loading import load_project
 from .placement import stranded
 from .references import reference_mistakes
 
-__all__ = ["WorkerStart"]
-
 logger = logging.getLogger("streamfw")
 
 

@@ -8,8 +8,6 @@ from streamfw.jobs.recorder import MOST_BYTES
 from .api import TaskResult, base
 from .calls import Call, encoded
 
-__all__ = ["BadResult", "arguments", "storable"]
-
 
 class BadResult(Wrapped):
     """A task has done its work, and its result cannot be stored. Another attempt would not help."""

@@ -36,8 +36,6 @@ from .references import named_task
 from .running import ON_ERROR, handler_of
 from .starting import WorkerStart
 
-__all__ = ["app"]
-
 GROUP: Final = "tasks"
 _LOCKS: Final = NamedLimit(1, by="key", shared=True, name=TASK_LOCKS)
 
