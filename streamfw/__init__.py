@@ -131,7 +131,8 @@ def _attribute(name: str) -> _typing.Any:
     module = _MODULES.get(name)
     if module is None:
         return _released.moved(__name__, name, stacklevel=4)
-    value = globals()[name] = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
+    value = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
+    globals()[name] = value
     return value
 
 

@@ -104,7 +104,8 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     ) -> None:
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        self._settings = settings = parsed(url, **given)
+        settings = parsed(url, **given)
+        self._settings = settings
         self._by_leases = msgspec.structs.replace(
             MySqlBroker.capabilities, delay=1.3 * settings.poll, max_body=settings.max_body
         )
@@ -175,7 +176,8 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         """See `Broker.decoder`. Without a payload, the row is the message."""
         if not isinstance(subscription.source, QueueTable) or subscription.source.payload is not None:
             return None
-        bodies = self._decoders[subscription.name, subscription.group] = RowBodies(annotation)
+        bodies = RowBodies(annotation)
+        self._decoders[subscription.name, subscription.group] = bodies
         return bodies
 
     def caller_transaction(self, connection: object) -> UnitOfWork:

@@ -92,7 +92,8 @@ class LongTransaction:
 
     async def connect(self, broke: Callable[[], None] | None = None) -> Link:
         """Take the connection. `broke` is called if it ends before `close`."""
-        self._link = link = await self._pool.take()
+        link = await self._pool.take()
+        self._link = link
         if broke is not None:
             self._on_end = lambda _: broke()
             link.ended.add_done_callback(self._on_end)
@@ -187,10 +188,12 @@ class HandlerTransaction(LongTransaction):
 
     async def _borrow(self, lender: Lender) -> None:
         with self._orm_watch():
-            self.loan = loan = await lender.lend(self._handlers)
+            loan = await lender.lend(self._handlers)
+            self.loan = loan
         if not hasattr(loan.driver, "get_autocommit"):
             raise BrokerRefused(f"MySQL: the ORM uses {type(loan.driver).__module__}, which is no driver of MySQL")
-        self._link = link = LentLink(loan.driver, self._handlers.timeout)
+        link = LentLink(loan.driver, self._handlers.timeout)
+        self._link = link
         self.connection = loan.driver
         self.watch = loan.watch
         link.report_waits(self.watch)

@@ -84,7 +84,8 @@ class NatsBroker(Broker):
     ) -> None:
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(in_one_form(clean_url(url)))
-        self._settings = settings = parsed(self.url, given)
+        settings = parsed(self.url, given)
+        self._settings = settings
         can = msgspec.structs.replace(self.capabilities, max_body=settings.max_body, kept=settings.declare == "create")
         if not settings.bucket:
             can = msgspec.structs.replace(can, retry=False, attempts="process", ordered_by=frozenset())

@@ -206,7 +206,8 @@ class Wire:
             error = BrokerUnavailable(str(self.broken)) if self.broken.transient else self.broken
             return [error] * len(requests)
         token = b"%d" % next(self._numbers)
-        self._rounds[token] = waiting = _Round(requests)
+        waiting = _Round(requests)
+        self._rounds[token] = waiting
         if self._domain is not None:
             requests = [one._replace(subject=self.in_domain(one.subject)) for one in requests]
         if reply is None:

@@ -136,7 +136,8 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
     ) -> None:
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        self._settings = settings = parsed(url, **given)
+        settings = parsed(url, **given)
+        self._settings = settings
         self.routes = TableRoutes(routes)
         self._inserts = TableInserts(settings.max_body, wakes=settings.schema)
         # The poll guarantees that a delay ends. Notifications and timers usually end it within a millisecond.
@@ -247,13 +248,15 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
         """See `Broker.decoder`. Changes of rows are not bytes, and the rows of a table are JSON with any codec."""
         if isinstance(subscription.source, QueueTable) and subscription.source.payload is None:
-            bodies = self._row_bodies[subscription.name, subscription.group] = RowBodies(annotation)
+            bodies = RowBodies(annotation)
+            self._row_bodies[subscription.name, subscription.group] = bodies
             return bodies
         if not isinstance(subscription.source, Wal):
             return None
         from .wal.rows import RowDecoder
 
-        decoder = self._row_decoders[subscription.name, subscription.group] = RowDecoder(annotation)
+        decoder = RowDecoder(annotation)
+        self._row_decoders[subscription.name, subscription.group] = decoder
         return decoder
 
     def row_fields(self, readers: Sequence[Reader]) -> dict[str, Wanted]:

@@ -199,7 +199,8 @@ class _Sender(Component):
                 trouble.worked()
             return _outcomes(answers, ends, dead) if errors or dead else None
 
-        send.__name__ = send.__qualname__ = f"capture_{table.replace('.', '_')}"
+        send.__name__ = f"capture_{table.replace('.', '_')}"
+        send.__qualname__ = send.__name__
         OF_COMMANDS.add(send)
         return send
 
@@ -237,7 +238,8 @@ class _Sender(Component):
                 transaction = row.transaction
                 suffix = id_suffix(row)
             if (form := forms.get(row.relation)) is None:
-                form = forms[row.relation] = await self._form(row.relation)
+                form = await self._form(row.relation)
+                forms[row.relation] = form
             try:
                 parts = form(row, change)
             except Exception as error:  # another try would fail too, and hold up the table

@@ -173,7 +173,8 @@ class _InPostgres(Bookmark):
     def __init__(self, offsets: PostgresOffsets, place: Place) -> None:
         self._offsets = offsets
         self._place = place
-        self._token = self._number = 0
+        self._token = 0
+        self._number = 0
         self._connection: asyncpg.Connection | None = None
         self._closed = False
 

@@ -128,7 +128,8 @@ class RabbitBroker(Broker):
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         self._exchanges: list[Exchange] = []
-        self._settings = settings = parsed(url, **given)
+        settings = parsed(url, **given)
+        self._settings = settings
         self.capabilities = msgspec.structs.replace(
             RabbitBroker.capabilities,
             max_body=settings.max_body,

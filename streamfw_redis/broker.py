@@ -101,7 +101,8 @@ class RedisBroker(Broker):
     ) -> None:
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
-        self._settings = s = parsed(url, given)
+        s = parsed(url, given)
+        self._settings = s
         self._warnings = url_warnings(url)
         self.capabilities = msgspec.structs.replace(RedisBroker.capabilities, delay=s.poll, max_body=s.max_body)
 

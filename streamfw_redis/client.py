@@ -83,7 +83,8 @@ class Client:
             self.server = f"Redis {settings.master_name!r}"
         elif settings.hash_tag:
             self._slot = Slot(settings.hash_tag)
-            self._guides = self.cluster = Cluster(settings, self._slot, owner)
+            self._guides = Cluster(settings, self._slot, owner)
+            self.cluster = self._guides
             self.server = f"the Redis Cluster of {shown(settings.hosts[0])}"
         self._sockets: dict[int, Socket] = {}
         self._opening: dict[int, asyncio.Task[Socket | BrokerError]] = {}

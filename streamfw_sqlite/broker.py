@@ -85,7 +85,8 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         self._settings = parsed(url, given)
         self._queues = Queues(SqliteDialect(), self._settings.max_body, lambda names: None)
         self.routes = TableRoutes(routes)
-        self._inserts = self._queues.inserts = Inserts(self.routes, read_layout)
+        self._inserts = Inserts(self.routes, read_layout)
+        self._queues.inserts = self._inserts
         self._decoders: dict[tuple[str, str], RowBodies] = {}
         self._has_warned = False
         self.capabilities = msgspec.structs.replace(SqliteBroker.capabilities, max_body=self._settings.max_body)
@@ -127,7 +128,8 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         table = subscription.source
         if not isinstance(table, QueueTable) or table.payload is not None:
             return None
-        bodies = self._decoders[subscription.name, subscription.group] = RowBodies(annotation)
+        bodies = RowBodies(annotation)
+        self._decoders[subscription.name, subscription.group] = bodies
         return bodies
 
     def caller_transaction(self, connection: object) -> UnitOfWork:

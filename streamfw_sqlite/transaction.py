@@ -151,7 +151,9 @@ class SqliteTransaction:
         self._driver: sqlite3.Connection | None = None
         self._aiosqlite: Aiosqlite | None = None
         self._owed: list[Work[object]] = []
-        self._active = self._committed = self._ended = False
+        self._active = False
+        self._committed = False
+        self._ended = False
         self._calls: set[threading.Event] = set()  # queued or running, also after their cancellation
         self._began = 0.0
 

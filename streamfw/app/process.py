@@ -200,7 +200,8 @@ async def _serving(app: RunnableApp, tie: Tie | None) -> AsyncIterator[None]:
 
 async def _main(app: RunnableApp, tie: Tie | None, deadline: Deadline, stuck: StuckWatch, until_empty: bool) -> int:
     stopped = asyncio.Event()
-    loop = deadline.loop = asyncio.get_running_loop()
+    loop = asyncio.get_running_loop()
+    deadline.loop = loop
     main = asyncio.current_task()
     assert main is not None
     started = False

@@ -22,7 +22,8 @@ class Restart:
     """Create it before the app runs. `wanted`: a thread is stuck. `refused`: the process was asked to stop."""
 
     def __init__(self, supervised: bool) -> None:
-        self.wanted = self.refused = False
+        self.wanted = False
+        self.refused = False
         has_source = sys.argv[:1] not in ([], [""], ["-"])  # a program from standard input cannot be read again
         self._in_place = os.name == "posix" and has_source and not supervised
         self._environ = dict(os.environ)

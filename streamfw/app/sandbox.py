@@ -58,7 +58,8 @@ class Seam:
 
 def current_sandbox() -> Sandbox | None:
     """Return the sandbox if Django's tests run, or a test app takes the publishes of other apps."""
-    Seam.noticed = noticed = under_django_tests()
+    noticed = under_django_tests()
+    Seam.noticed = noticed
     if not noticed and not Seam.hosts:
         return None
     find: Callable[[], Sandbox] = resolve_name("streamfw.testing._sandbox:sandbox")

@@ -118,7 +118,8 @@ class StuckWatch:
             outlasts_stop = slot.drained and self.restart.refused
             if kind is None or not (slot.expired or outlasts_stop):
                 continue
-            since = self._overdue_since[call] = before.get(call, now)
+            since = before.get(call, now)
+            self._overdue_since[call] = since
             if now - since < GRACE or call in self._cut:
                 continue
             if outlasts_stop:  # not cut off yet, because it could still succeed without its writes

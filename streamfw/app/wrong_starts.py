@@ -58,7 +58,8 @@ class Running(Generic[A]):
         return while_running
 
     if not TYPE_CHECKING:
-        __enter__ = __exit__ = Refusal(f"`with app.running()` lacks `async`: {_REMEDIES}")
+        __enter__ = Refusal(f"`with app.running()` lacks `async`: {_REMEDIES}")
+        __exit__ = __enter__
 
         def __await__(self):
             raise TypeError(f"app.running() is entered, not awaited: {_REMEDIES}")

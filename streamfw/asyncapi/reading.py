@@ -174,7 +174,8 @@ class Document:
                 raise DocumentError(f"the reference {ref!r} leads nowhere; is the file complete?")
             value = value[step]
         try:
-            target = self._targets[ref, kind] = msgspec.convert(value, kind)
+            target = msgspec.convert(value, kind)
+            self._targets[ref, kind] = target
         except msgspec.ValidationError as error:
             raise DocumentError(f"in {ref!r}: {error}") from None
         return target

@@ -49,7 +49,8 @@ def msgspec_problem() -> str | None:
 
 def free_key(name: str, taken: Collection[str]) -> str:
     """Return a key like `name` that AsyncAPI allows and that is not taken."""
-    key = plain = re.sub(r"[^A-Za-z0-9._-]+", "_", name).strip("_") or "unnamed"
+    key = re.sub(r"[^A-Za-z0-9._-]+", "_", name).strip("_") or "unnamed"
+    plain = key
     number = 1
     while key in taken:
         number += 1
@@ -102,7 +103,8 @@ class Schemas:
         def refer(name: str) -> str:
             fingerprint = _fingerprint(name, local, sent)
             if fingerprint not in self._keys:
-                key = self._keys[fingerprint] = free_key(local[name].get("title", name), self.definitions)
+                key = free_key(local[name].get("title", name), self.definitions)
+                self._keys[fingerprint] = key
                 self.definitions[key] = {}  # taken, also for the definitions that it refers to
                 self.definitions[key] = _draft_7(local[name], refer, sent)
             return _SHARED + self._keys[fingerprint]

@@ -90,7 +90,8 @@ class Combined(Generic[T, R]):
     def _next_group(self) -> list[_Waiting[T, R]]:
         """Take callers until there are enough items. Those that have given up are left out."""
         waiting = [one for one in self._waiting if not one.done.cancelled()]
-        count = taken = 0
+        count = 0
+        taken = 0
         for one in waiting:
             count += len(one.items)
             if taken and count > _MOST:

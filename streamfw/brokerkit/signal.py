@@ -17,7 +17,8 @@ class Signal:
         self.waiter: asyncio.Future[None] | None = None
 
     async def wait(self) -> None:
-        self.waiter = waiter = asyncio.get_running_loop().create_future()
+        waiter = asyncio.get_running_loop().create_future()
+        self.waiter = waiter
         try:
             await waiter
         finally:

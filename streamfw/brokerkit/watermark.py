@@ -169,7 +169,8 @@ class Watermark:
         return False
 
     def _restart(self, position: int) -> None:
-        self._base = self._end = position
+        self._base = position
+        self._end = position
         self._ring.clear()
         self._later.clear()
 

@@ -101,7 +101,8 @@ class _Forgetting:
 
     def __init__(self, place: Place, url: str | None, app: str | None) -> None:
         self._place = place
-        self._built = built = built_with_store(url, app)
+        built = built_with_store(url, app)
+        self._built = built
         if built is not None and url is not None:  # after a move, the new broker gets the delayed messages
             self._built = replace(built, publish_paths={})
         brokers = {place.broker_name: place.broker} if built is None else built.brokers

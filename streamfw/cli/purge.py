@@ -134,7 +134,8 @@ class _Queue:
 
     def __init__(self, name: str, url: str | None, app: str | None, group: str | None, force: bool) -> None:
         self.built = built_with_store(url, app, whole=True)
-        self._place = place = place_of(name, url, app)
+        place = place_of(name, url, app)
+        self._place = place
         self.broker = not_memory(place.broker, f"{name!r} is empty on")
         if not force and (why := outbox_refusal(name)):
             raise CommandError(why)

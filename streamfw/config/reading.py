@@ -121,7 +121,8 @@ def read_options(
     """
     reading = _Reading()
     options = {}
-    tree = reading.tree = read_toml(path, required=True)
+    tree = read_toml(path, required=True)
+    reading.tree = tree
     urls = {f"{PREFIX}{name.upper()}": name for name in brokers}
     for name in urls.values():
         tree[name] = tree[name] if isinstance(tree.get(name), dict) else {"url": tree.get(name)}
@@ -189,7 +190,8 @@ class _Reading:
         self.errors.append(ConfigError(path, f"{message} (set by {variable})" if variable else message))
 
     def put(self, variable: str, value: str) -> None:
-        *parents, last = parts = variable[len(PREFIX) :].lower().split("__")
+        parts = variable[len(PREFIX) :].lower().split("__")
+        *parents, last = parts
         if not all(parts):
             raise ConfigError(variable, "an empty name between underscores")
         tree = self.tree
@@ -223,7 +225,8 @@ class _Reading:
             if misspelt:
                 self.wrong(f"brokers.{name}.{misspelt[0]}", "unknown option; did you mean 'url'?")
             elif isinstance(url, str):
-                settings.brokers[name] = table = BrokerTable(table)
+                table = BrokerTable(table)
+                settings.brokers[name] = table
                 table.origin = self.variables.get(f"brokers.{name}.url") or self.origins.get(name, table.origin)
             else:
                 self.wrong(f"brokers.{name}.url", f"is text, not {type(url).__name__}")

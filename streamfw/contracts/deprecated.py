@@ -66,7 +66,8 @@ class _Connection:
     peek = _lacks_async("cannot show waiting messages")
     cancel = _lacks_async("cannot cancel messages")
     reschedule = _lacks_async("cannot reschedule messages")
-    fired = fire = _lacks_async("stores no schedules")
+    fired = _lacks_async("stores no schedules")
+    fire = fired
 
     async def emit(self: Any, messages: Sequence[object], group: str) -> object:
         return await self.publish(messages)

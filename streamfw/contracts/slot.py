@@ -160,7 +160,9 @@ class Slot:
     def end_call(self) -> None:
         """Forget the call."""
         self.phase = "idle"
-        self.message = self.handled = self._case = None
+        self.message = None
+        self.handled = None
+        self._case = None
         self.options = _NO_OPTIONS
         self.deadline = 0.0
         if self._has_shared_turn:
@@ -365,7 +367,8 @@ class Worker(asyncio.Task[None]):
     """
 
     slot: Slot
-    _was_stopped = _was_cut = False
+    _was_stopped = False
+    _was_cut = False
 
     def cancel(self, msg: Any | None = None) -> bool:
         slot = self.slot

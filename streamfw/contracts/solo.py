@@ -119,7 +119,8 @@ class Solo:
 
     def leave(self) -> None:
         """Let all handlers run again."""
-        self.owner = self.alone = None
+        self.owner = None
+        self.alone = None
         self._free.set()
         for member in self._members:
             member.come_back()

@@ -47,7 +47,8 @@ def chart(every: Sequence[Series], now: float, most: int = 150, seconds: float |
     top = _round_up(max((value for series in thinned for _, value in series), default=0.0))
     lines = []
     for series in thinned:
-        path = area = ""
+        path = ""
+        area = ""
         gaps = [at for at, (one, following) in enumerate(pairwise(series), 1) if following[0] - one[0] > _GAP]
         for begin, end in pairwise((0, *gaps, len(series))):
             points = [(100 - (now - at) / seconds * 100, 100 - value / top * 100) for at, value in series[begin:end]]

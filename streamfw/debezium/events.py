@@ -175,7 +175,8 @@ class _Table:
     def _read(self, name: str, value: object) -> object:
         reader = self._readers.get(name)
         if reader is None:
-            reader = self._readers[name] = ColumnReader(name, self._row.wanted(name) or ANY)
+            reader = ColumnReader(name, self._row.wanted(name) or ANY)
+            self._readers[name] = reader
         return reader.read(value, self._kinds.get(name))
 
     def _key_value(self, name: str, value: object) -> object:

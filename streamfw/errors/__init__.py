@@ -158,7 +158,8 @@ class BrokerError(StreamError):
     """
 
     transient: ClassVar[bool] = False
-    of_rights = of_data = False
+    of_rights = False
+    of_data = False
 
 
 class BrokerUnavailable(BrokerError):

@@ -55,7 +55,9 @@ class Follower:
         self._subscription = subscription
         self._identify = identify
         self._patience = min(patience, _LONGEST_PAUSE)
-        self._lost = self._found = 0  # the latter: by the last statement
+        # The latter: by the last statement.
+        self._lost = 0
+        self._found = 0
         self._seen: object = None
         self._source: Followable | None = None
         self._answers: dict[_Key, tuple[float | None, float]] = {}  # see `Marks.taken`, and until when that is used

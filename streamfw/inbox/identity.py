@@ -52,7 +52,8 @@ class Scope:
         mark.tag = self._tag
         is_id = identity == message.message_id
         if is_id and isinstance(message, Delivery) and message.timed_id:
-            mark.content = mark.copy_of = self._tag
+            mark.content = self._tag
+            mark.copy_of = mark.content
             mark.tag ^= round(message.timestamp * 10**6) * 2 + 1
         elif is_id and identity.rpartition("-")[2].isdigit() and isinstance(message.body, bytes):
             content = _tag(self._tag, message.key, body=message.body)

@@ -168,7 +168,8 @@ class Inbox(Component):
     async def run(self) -> None:
         """Remove old marks. While no message arrives, these removals also tell health whether the database works."""
         state = self._state
-        pause = usual = self.prunes_every or _PRUNE
+        pause = self.prunes_every or _PRUNE
+        usual = pause
         while not await is_set_within(pause, state.ending):
             consumers = {mode.consumer for mode in self._modes.values()}
             try:

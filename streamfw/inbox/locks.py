@@ -49,7 +49,8 @@ class IdLocks:
         """Add free keys to the lock of `holder`. Each entry needs its `release`."""
         lock = self.by_holder.get(holder)
         if lock is None:
-            lock = self.by_holder[holder] = IdLock(holder)
+            lock = IdLock(holder)
+            self.by_holder[holder] = lock
         lock.entries += 1
         lock.keys |= keys
         self.by_key.update(dict.fromkeys(keys, lock))

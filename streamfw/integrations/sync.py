@@ -427,10 +427,11 @@ class SyncApp:
         return began[0]
 
     if not TYPE_CHECKING:  # as in `App`, there are no methods for the exit
-        __enter__ = __aenter__ = Refusal(
+        __enter__ = Refusal(
             "a SyncApp needs no `with`: its first call starts the app, and close() or the end of the process ends it. "
             "Async code writes `async with app.running():` instead, with subscribe=False if it only publishes"
         )
+        __aenter__ = __enter__
 
 
 def _owners(app: App) -> list[object]:

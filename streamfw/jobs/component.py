@@ -76,7 +76,8 @@ class Jobs(Component):
     ) -> None:
         self.names = tuple(map(name_text, names))
         self.keep = keep
-        self.store = self._given_store = member_value(store)
+        self.store = member_value(store)
+        self._given_store = self.store
         self.group = member_value(group)
         self._keepers = WeakValueDictionary[int, Keeper]()
 

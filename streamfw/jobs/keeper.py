@@ -108,7 +108,9 @@ class Keeper(Component):
         self.loop: asyncio.AbstractEventLoop | None = None
         self._tasks = supervisor_of(self)
         self._troubles: dict[str, Trouble] = {}
-        self._sweep_at = self._release_at = self._clock_at = 0.0
+        self._sweep_at = 0.0
+        self._release_at = 0.0
+        self._clock_at = 0.0
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`. A missing migration ends the start."""
@@ -120,7 +122,8 @@ class Keeper(Component):
         self.sender.open(connection, self.ledger, self.cancel)
         self._flushing = asyncio.Lock()
         self.sets.firing = asyncio.Lock()
-        self._sweep_at = self._release_at = 0.0
+        self._sweep_at = 0.0
+        self._release_at = 0.0
         self.loop = asyncio.get_running_loop()
         self._timer = self.loop.call_later(TICK, self._tick)
 

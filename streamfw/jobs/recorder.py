@@ -156,7 +156,8 @@ class JobRecorder:
             if instead or (slot.deadline and slot.waited_too_long()):
                 return _without_call(deliveries, instead) if batch else instead.get(id(message), NotYet(0.0))
             for one in attempts:
-                self._attempts[id(one.delivery)] = self._keeper.attempts[one.record.key] = one
+                self._attempts[id(one.delivery)] = one
+                self._keeper.attempts[one.record.key] = one
             if batch:
                 _mark_copies(attempts)
             token = PROGRESS.set(progress)

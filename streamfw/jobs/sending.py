@@ -50,7 +50,8 @@ async def add_all(records: Records, rows: Sequence[Record]) -> None:
 
 def in_groups(records: Sequence[Record], most: int) -> Iterator[Sequence[Record]]:
     """Split records into writes of at most `most` rows and a few megabytes."""
-    first = size = 0
+    first = 0
+    size = 0
     for place, one in enumerate(records, 1):
         if one.value or one.progress or one.history:
             size += sum(len(part) for part in (one.value, one.progress, one.history, one.input) if part)

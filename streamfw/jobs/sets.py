@@ -111,7 +111,8 @@ class Sets:
         path.note_publish(name, using, unit)
         key = new_message_id()
         messages: list[Outgoing] = []
-        headers = options["headers"] = Headers(options.get("headers") or ())
+        headers = Headers(options.get("headers") or ())
+        options["headers"] = headers
         for place, payload in enumerate(payloads):
             options["message_id"] = f"{key}.{place}"
             if key_of is not None:

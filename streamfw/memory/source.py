@@ -103,7 +103,8 @@ class MemorySource(Source):
     def _hand_out(self, taken: list[Stored]) -> list[MemoryDelivery]:
         ordered = self._ordered
         first = self._store.tag
-        last = self._store.tag = first + len(taken)
+        last = first + len(taken)
+        self._store.tag = last
         deliveries = [
             MemoryDelivery(
                 name=s.name, body=s.body, message_id=s.message_id, key=s.key, attempt=s.attempt + 1,
@@ -118,7 +119,8 @@ class MemorySource(Source):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         self._connection.require_open()
         pop = self._out.pop
-        count = size = 0
+        count = 0
+        size = 0
         odd: list[Settlement] = []
         errors: list[SettleError] = []
         for settlement in settlements:
@@ -174,7 +176,8 @@ class MemorySource(Source):
     async def close(self) -> None:
         if self._closed:
             return
-        self._closed = self._stopped = True
+        self._closed = True
+        self._stopped = True
         out = list(self._out.values())
         self._put_back(self._pump.take_waiting(lambda _: True) if self._ordered else ())
         self._put_back([Waiting(delivery) for delivery in self._out.values()])

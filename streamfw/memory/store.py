@@ -288,7 +288,8 @@ class Queue:
 
     async def wait(self, member: object) -> None:
         """Wait until there may be a message for this source, or until it is interrupted."""
-        waiter = self._waiting[member] = asyncio.get_running_loop().create_future()
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiting[member] = waiter
         self._set_timer()
         try:
             await waiter
@@ -397,7 +398,8 @@ class Store:
         """Return the queues of a topic by group. Without subscribers, there is one under the empty name."""
         queues = self.topics.get(name)
         if queues is None:
-            queues = self.topics[name] = {UNCLAIMED: Queue(name, UNCLAIMED, self.clock)}
+            queues = {UNCLAIMED: Queue(name, UNCLAIMED, self.clock)}
+            self.topics[name] = queues
         return queues
 
     def register(self, name: str, group: str) -> Queue:

@@ -299,7 +299,8 @@ class Message(msgspec.Struct, gc=False, kw_only=True):
         """The headers, decoded on first use."""
         raw = self.raw_headers
         if type(raw) is not Headers:
-            raw = self.raw_headers = self.decode_headers(raw)
+            raw = self.decode_headers(raw)
+            self.raw_headers = raw
         return raw
 
     @staticmethod
@@ -508,7 +509,8 @@ def new_message_id(now_ms: int | None = None) -> str:
     stamp = _stamp
     if stamp[0] != ms:
         text = f"{ms:012x}"
-        stamp = _stamp = (ms, f"{text[:8]}-{text[8:]}-7")
+        stamp = (ms, f"{text[:8]}-{text[8:]}-7")
+        _stamp = stamp
     return stamp[1] + ending
 
 

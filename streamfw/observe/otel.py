@@ -134,7 +134,8 @@ class OtelTracer:
         attributes = _attributes("send", broker.system, message.name) | _of_message(message)
         # On a log, replies share one lasting address, and a header names the inbox.
         if message.is_reply and message.name.startswith(_TEMPORARY) and "streamfw-reply-inbox" not in message.headers:
-            attributes["messaging.destination.temporary"] = attributes["messaging.destination.anonymous"] = True
+            attributes["messaging.destination.temporary"] = True
+            attributes["messaging.destination.anonymous"] = True
         name = "send" if message.is_reply else f"send {message.name}"  # a span's name has no random part
         span = self._tracer.start_span(name, None, SpanKind.PRODUCER, attributes)
         carrier: dict[str, str] = {}

@@ -45,7 +45,8 @@ class AppCollector(Collector):
         for metric in self._app.metrics():
             family = families.get(metric.name)
             if family is None:
-                family = families[metric.name] = _family(metric)
+                family = _family(metric)
+                families[metric.name] = family
             _add(family, metric)
         yield from families.values()
 

@@ -139,7 +139,8 @@ def is_lost(driver: object) -> bool:
 async def beside_memory(orm: Orm, entered: AbstractAsyncContextManager[UnitOfWork]) -> AsyncGenerator[UnitOfWork, None]:
     """Yield a transaction of the memory broker that commits one of `orm` first."""
     async with entered as unit:
-        loan = unit.loan = await orm.lend(None, beside_memory=True)
+        loan = await orm.lend(None, beside_memory=True)
+        unit.loan = loan
         unit.watch = loan.watch
         finish = unit.finish
 

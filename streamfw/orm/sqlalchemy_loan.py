@@ -52,14 +52,16 @@ class SessionLoan(Loan):
         self._session: Session | None = None  # while its handler runs
         self._failed: Session | None = None
         self._given: object = None  # the session as its handler got it
-        self._read_later = self._on_asyncpg = False
+        self._read_later = False
+        self._on_asyncpg = False
         self._joined: set[SessionTransaction] = set()  # those of the last call that have publishes or steps
         self._begun_early: SessionTransaction | None = None  # by `join`, and not yet by the handler
 
     def open(self, engine: Engine | AsyncEngine) -> None:
         plain = engine if isinstance(engine, Engine) else engine.sync_engine
         report_waits_of(plain)
-        self._connection = connection = self._connection_class(plain)
+        connection = self._connection_class(plain)
+        self._connection = connection
         self._stack.enter_context(connection)
         self._bind: object = connection
         if not self._blocking:
@@ -81,7 +83,8 @@ class SessionLoan(Loan):
 
     def open_within(self, connection: Connection) -> None:
         """Begin a savepoint on the connection of a blocking test."""
-        self._bind = self._connection = cast(LentConnection, connection)
+        self._bind = cast(LentConnection, connection)
+        self._connection = self._bind
         self._transaction = connection.begin_nested() if connection.in_transaction() else connection.begin()
         self.driver = connection.connection.driver_connection
         self._adapter = connection.connection.dbapi_connection
@@ -130,7 +133,8 @@ class SessionLoan(Loan):
 
     def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
         """See `Loan.call`. Each call has a session of its own, whose ``commit()`` only flushes."""
-        self._given = session = self._maker(bind=self._bind, binds=None, join_transaction_mode="rollback_only")
+        session = self._maker(bind=self._bind, binds=None, join_transaction_mode="rollback_only")
+        self._given = session
         plain = cast(Session, getattr(session, "sync_session", session))
         connection = self._connection
         vars(plain)["get_bind"] = lambda *_, **__: connection  # a routing session must not leave the transaction
@@ -213,7 +217,8 @@ class SessionLoan(Loan):
             return
         self._read_later |= for_step
         if (transaction := session.get_transaction()) is None:  # or a rollback would do nothing
-            transaction = self._begun_early = await self._run(session.begin)
+            transaction = await self._run(session.begin)
+            self._begun_early = transaction
         if not self._joined:
             event.listen(session, "after_soft_rollback", self._rolled_back)
         self._joined.add(transaction)

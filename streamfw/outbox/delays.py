@@ -51,7 +51,8 @@ class Delays:
                 key = hash(message.key)
                 cut = max(0.0, waited - _PROMPT - _LEAD)
                 last, at = earlier.get(key) or self._sent.get(key) or (cut, now)
-                cuts[place] = cut = min(cut, last + max(0.0, now - at - _LEAD))
+                cut = min(cut, last + max(0.0, now - at - _LEAD))
+                cuts[place] = cut
                 earlier[key] = cut, now
             message.delay = max(0.0 if message.key is None else _LEAST, message.delay - cut)
         answers = await self._forward(messages, **options)

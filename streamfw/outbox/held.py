@@ -101,7 +101,9 @@ class Held:
         self._count = HeldCount(store)
         self._added = 0  # rows that came after the last count began
         self._signal = Signal()
-        self._woken = self._stopping = self.stands_back = False
+        self._woken = False
+        self._stopping = False
+        self.stands_back = False
         self.reason: str | None = None
         self.accepted: set[str] = set()
 

@@ -24,7 +24,9 @@ class HeldCount:
     def __init__(self, store: HeldRows) -> None:
         self._store = store
         self._counts: Counter[str] = Counter()
-        self._newest = self._added = self.total = 0
+        self._newest = 0
+        self._added = 0
+        self.total = 0
         self._counted_at = 0.0
         self._is_outdated = False
 

@@ -61,8 +61,11 @@ class HeldName:
         self._grace = grace
         self.refusal: Refusal | None = None
         self._last: Refusal | None = None  # also after it has ended
-        self._tries = self.first = self.searched = 0
-        self.retry_at = self._search_at = 0.0
+        self._tries = 0
+        self.first = 0
+        self.searched = 0
+        self.retry_at = 0.0
+        self._search_at = 0.0
         self.room = math.inf
         self.origins: set[Origin | None] = set()
 
@@ -116,7 +119,8 @@ class HeldName:
         if self.refusal is None:
             self.searched = 0
             self._search_at = now + SEARCH_AFTER
-        self.refusal = self._last = Refusal(error, since, now, has_grace or not is_of_name(error))
+        self.refusal = Refusal(error, since, now, has_grace or not is_of_name(error))
+        self._last = self.refusal
         if is_full(error):
             self.room = 1
         self.postpone(now)

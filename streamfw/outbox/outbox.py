@@ -227,7 +227,8 @@ def row_of(
 
 @lru_cache(maxsize=16)  # most rows have the same headers as one before them
 def _restored_headers(stored: tuple[tuple[str, bytes | None], ...]) -> tuple[str, Headers, _Options]:
-    name = more = None
+    name = None
+    more = None
     pairs: list[tuple[str, bytes | None]] = []
     for pair in stored:
         if pair[0] == NAME_HEADER:

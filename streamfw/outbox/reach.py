@@ -68,7 +68,9 @@ class Reach:
         self._connection = connection
         self._every = every
         self._calls: dict[asyncio.Timeout, float] = {}  # with their beginnings
-        self._answered_at = self._failed_at = self._rests_until = 0.0
+        self._answered_at = 0.0
+        self._failed_at = 0.0
+        self._rests_until = 0.0
         self._error = ""
         self._relapses = 0
         self._beats = False

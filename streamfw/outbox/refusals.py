@@ -22,7 +22,8 @@ class Refusals:
     def __init__(self, task: str) -> None:
         self._trouble = Trouble(logging.getLogger("streamfw"), task)
         self._refused: dict[tuple[str, str], float] = {}  # with the time by which the next try is over
-        self._until = self._moved = 0.0
+        self._until = 0.0
+        self._moved = 0.0
 
     def note(
         self, messages: Sequence[Message | Outgoing], answers: Sequence[PublishError | None], pause: float

@@ -89,7 +89,8 @@ class Relay(Component):
             outcomes = iter(await self._relay([row for place, row in enumerate(rows) if place not in damaged], sorts))
             return [damaged.get(place) or next(outcomes) for place in range(len(rows))]
 
-        relay.__name__ = relay.__qualname__ = self.name
+        relay.__name__ = self.name
+        relay.__qualname__ = relay.__name__
         if not (sorts and self._outbox.emit):
             self._senders.append(relay)
         return Declaration(

@@ -110,7 +110,8 @@ class Sharing:
 
     async def _look(self) -> Look:
         others, filled = await self.registry.look(self._common)
-        self._relays = relays = [self._me, *others]
+        relays = [self._me, *others]
+        self._relays = relays
         held = [queue for queue in filled if self.is_held(queue)]
         if held:
             served = [one for one in relays if self._me.target and serves(self._me, Origin(one.app, one.target))]

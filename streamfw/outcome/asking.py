@@ -169,7 +169,8 @@ class _Ended:
             if self.reason is not None and batch is not None:
                 note_undone(compress(batch.messages, said_successes(batch, self._result)))
         except BaseException as error:
-            self.reason = self._raised = error
+            self.reason = error
+            self._raised = error
         if self.reason is not None:
             raise self.reason
 
@@ -188,4 +189,7 @@ class _Ended:
                 raise self._raised
             return self._result
         finally:
-            self.reason = self._result = self._raised = None  # their tracebacks refer to this object
+            # Their tracebacks refer to this object.
+            self.reason = None
+            self._result = None
+            self._raised = None

@@ -136,7 +136,9 @@ class Policy:
         self._remember(ending)
         outcome = ending.outcome
         # A raised outcome has tracebacks, whose frames refer to the message.
-        outcome.__traceback__ = outcome.__context__ = outcome.__cause__ = None
+        outcome.__traceback__ = None
+        outcome.__context__ = None
+        outcome.__cause__ = None
         if isinstance(outcome, Release):
             return outcome
         if ending.error is not None:

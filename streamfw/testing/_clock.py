@@ -42,7 +42,8 @@ class VirtualClock:
         self._loop = loop
         self._real: Callable[[], float] = loop.time
         self._resolution: float = getattr(loop, "_clock_resolution", 0.0)
-        self._offset = self._first_offset = 0.0
+        self._offset = 0.0
+        self._first_offset = 0.0
         self._standing: float | None = None
         self._users = 0
 

@@ -58,7 +58,8 @@ def lent(
         if hasattr(publisher, slot)  # only `Publisher[T](..)` has a type
     ]
     try:
-        NAMED[app] = named = named_brokers(app)
+        named = named_brokers(app)
+        NAMED[app] = named
         instead: dict[str, object] = {"_built": None, "_on_connect": on_connect}
         settings = _settings_of(app)
         instead["_settings"] = msgspec.structs.replace(

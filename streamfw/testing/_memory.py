@@ -105,7 +105,8 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
         self.name = name
         self.transaction = transaction
         self.routes = routes or TableRoutes()
-        self._store = self.store = RoutedStore(self.routes)
+        self._store = RoutedStore(self.routes)
+        self.store = self._store
         self.connection_type = StandInConnection
         self.logs: dict[Queue, list[Stored]] = {}
         self.journals: dict[tuple[str, str], JournalRows] = {}
@@ -151,7 +152,8 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
     def decoder(self, subscription: Subscription, annotation: object) -> Callable[[Any], Any] | None:
         if not isinstance(subscription.source, QueueTable) or subscription.source.payload is not None:
             return None
-        bodies = self.store.rows.decoders[subscription.name] = RowBodies(annotation)
+        bodies = RowBodies(annotation)
+        self.store.rows.decoders[subscription.name] = bodies
         return bodies
 
     def new_connection(self) -> Connection:

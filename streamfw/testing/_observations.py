@@ -145,7 +145,8 @@ class Observations(ABC):
         equal to it count, decoded as its type. Return them."""
         __tracebackhide__ = True
         name = member_value(name)
-        everything = found = self.published(name)
+        everything = self.published(name)
+        found = everything
         what = ""
         if payload is not ANYTHING:
             found = [one for one in self._decodable(name, type(payload)) if one.value == payload]

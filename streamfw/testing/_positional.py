@@ -207,7 +207,9 @@ class PositionalSource(Source):
         self._out: dict[Assignment, dict[int, PositionalDelivery]] = {}
         self._settled = 0  # settlements since the last commit
         self._waiter: asyncio.Future[None] | None = None
-        self._stopped = self._closed = self._session_lost = False
+        self._stopped = False
+        self._closed = False
+        self._session_lost = False
 
     async def reopen(self) -> None:
         self._connection.require_open()
@@ -377,7 +379,8 @@ class PositionalSource(Source):
     async def close(self) -> None:
         if self._closed:
             return
-        self._closed = self._stopped = True
+        self._closed = True
+        self._stopped = True
         self._leave(commit=True)
         await self._group.rebalance()
 

@@ -195,7 +195,8 @@ class PushSource(Source):
         self._buffer: deque[PushDelivery] = deque()
         self._out: dict[int, PushDelivery] = {}
         self._waiter: asyncio.Future[None] | None = None
-        self._stopped = self._closed = False
+        self._stopped = False
+        self._closed = False
 
     async def reopen(self) -> None:
         self._connection.require_open()

@@ -190,7 +190,8 @@ class Watched:
             return delivery.body
 
     def _note(self, delivery: Message, value: Any) -> Entry:
-        entry = self._current[id(delivery)] = Entry(delivery, value)
+        entry = Entry(delivery, value)
+        self._current[id(delivery)] = entry
         self.entries.append(entry)
         return entry
 
@@ -255,7 +256,8 @@ class Outbox:
             self.under_way += 1
             answers: Sequence[PublishError | BaseException | None] = [asyncio.CancelledError()] * len(messages)
             try:
-                answers = given = await publish(messages, *more)
+                answers = await publish(messages, *more)
+                given = answers
                 return given
             finally:
                 self.under_way -= 1

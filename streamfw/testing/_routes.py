@@ -33,7 +33,8 @@ class Routes:
         """Return the subscriptions that a message to `name` reaches."""
         led = self._led.get(name)
         if led is None:
-            led = self._led[name] = self._find(name)
+            led = self._find(name)
+            self._led[name] = led
         return [subscription for subscription, route in led if route(key, headers)]
 
     def _find(self, name: str) -> list[tuple[Subscription, Route]]:

@@ -60,7 +60,8 @@ class Expected:
     def add(self, new: Watched, earlier: Sequence[Sent]) -> None:
         """Include a subscriber. It also gets the `earlier` messages that no former subscription has finished."""
         built = new.built
-        number = self._numbers[id(built.subscription)] = self._watched.index(new)
+        number = self._watched.index(new)
+        self._numbers[id(built.subscription)] = number
         self._routes[built.broker].add(built.subscription)
         former = [one for one in self._watched if one.built.subscription.name == built.subscription.name]
         had = {entry.message.message_id for one in former for entry in one.entries if entry.outcome is not None}
@@ -160,7 +161,8 @@ class Work:
     async def until_settled(self, seconds: float) -> None:
         """Wait in real time. Raises `NotSettled` after `seconds`."""
         deadline = self.now() + seconds
-        calm = turns = 0
+        calm = 0
+        turns = 0
         while calm < CALM:
             self._check()
             if self.settled():
@@ -179,7 +181,8 @@ class Work:
     async def until_quiet(self, deadline: float, timeout: float, what: str) -> None:
         """Wait on a standing clock. Raises `NotSettled` at `deadline` (of `now`)."""
         seen: object = None
-        calm = still = 0
+        calm = 0
+        still = 0
         while calm < CALM:
             self._check()
             if self.settled():

@@ -144,10 +144,11 @@ class TestApp(Observations):
         self._failures.raise_pending()
 
     if not TYPE_CHECKING:
-        __enter__ = __exit__ = Refusal(
+        __enter__ = Refusal(
             "`with TestApp(app)` lacks `async`: in an `async def` test, write `async with TestApp(app) as tb:`. A "
             "`def` test writes `with SyncTestApp(app) as tb:`"
         )
+        __exit__ = __enter__
 
     def _borrow(self, stack: ExitStack) -> None:
         """Use the app, on memory unless `live`."""
@@ -206,7 +207,8 @@ class TestApp(Observations):
     async def _start(self) -> None:
         """Run the app in its own task, because a fixture may be left in another task than it was entered in."""
         started = asyncio.get_running_loop().create_future()
-        self._runner = runner = asyncio.create_task(self._run(started), name="TestApp")
+        runner = asyncio.create_task(self._run(started), name="TestApp")
+        self._runner = runner
         try:
             await asyncio.wait({runner, started}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:

@@ -90,7 +90,8 @@ class SyncTestApp(Observations):
             raise NotRunning("a SyncTestApp is entered once; make another one for another run")
         check_libraries()
         with ExitStack() as stack:
-            self._loop = loop = _Loop()
+            loop = _Loop()
+            self._loop = loop
             self._thread.attach(loop)
             runner = threading.Thread(target=loop.run_until_stopped, name="SyncTestApp", daemon=True)
             runner.start()
@@ -115,9 +116,10 @@ class SyncTestApp(Observations):
             self._wait(self._running_loop(), self._hosted.__aexit__(kind, error, trace), handlers=False)
 
     if not TYPE_CHECKING:
-        __aenter__ = __aexit__ = Refusal(
+        __aenter__ = Refusal(
             "a SyncTestApp is for `def` tests: an `async def` test writes `async with TestApp(app) as tb:`"
         )
+        __aexit__ = __aenter__
 
     # -- what a test does
 

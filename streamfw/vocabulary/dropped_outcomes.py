@@ -109,7 +109,8 @@ def _comparing(
     async def call(message: object) -> object:
         answer: object = None
         result: object = None
-        was_raised = has_returned = False
+        was_raised = False
+        has_returned = False
 
         async def call_next(given: object) -> object:
             nonlocal answer, was_raised

@@ -191,15 +191,18 @@ def _check(options: dict[str, Any]) -> None:
         elif option == "correlation_id":
             options[option] = id_text(value)
         elif option == "routing_key":
-            value = options[option] = exact_text(value)
+            value = exact_text(value)
+            options[option] = value
             if value is not None and not is_routing_key(value):
                 raise ValueError(f"routing_key={value!r:.300}: text of at most 255 bytes, or None")
         elif option == "delay":
-            value = options[option] = seconds_of(value)
+            value = seconds_of(value)
+            options[option] = value
             if (type(value) is not float and not isinstance(value, int | float)) or not 0 <= value < 10**9:
                 raise ValueError(no_delay(value))
         elif option == "expires":
-            value = options[option] = seconds_of(value)
+            value = seconds_of(value)
+            options[option] = value
             if value is not None and (type(value) is bool or not isinstance(value, int | float) or not 0 < value < 1e9):
                 needed = "seconds from the due time, above 0 and less than 1e9, or None"
                 raise ValueError(f"expires={value!r}: {needed}{as_seconds(value)}")

@@ -132,7 +132,8 @@ class Cluster:
                     raise translated(error, f"asking for topic {name!r}") from error
                 continue
             # A topic without partitions is just being created or deleted.
-            found[name] = leaders = _leaders(partitions) or None
+            leaders = _leaders(partitions) or None
+            found[name] = leaders
             self._found[name] = (now + (_KEPT if leaders else _KEPT_MISSING), leaders)
         return found
 

@@ -116,7 +116,8 @@ class Committer:
                 self._member.begin_nothing()
                 continue
             commits = self.commits
-            self._committing = commit = self._member.tasks.call("sending a commit", self.commit())
+            commit = self._member.tasks.call("sending a commit", self.commit())
+            self._committing = commit
             try:
                 # A rebalance may cancel the commit. asyncio.wait keeps this task running.
                 await asyncio.wait([commit])
@@ -267,7 +268,8 @@ class Committer:
     async def run_seek(self, commit: Coroutine[object, object, bool]) -> None:
         """Run the commit of a seek as the one in flight, so that a rebalance waits for it. Raises `TimeoutError` if
         the rebalance cancels it."""
-        self._committing = task = self._member.tasks.call("committing a seek", commit)
+        task = self._member.tasks.call("committing a seek", commit)
+        self._committing = task
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:

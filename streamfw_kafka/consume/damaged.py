@@ -36,7 +36,8 @@ class _Found:
         self.limit = limit
         self.why = why
         self.at: int | None = None
-        self.due = self.pause = 0.0
+        self.due = 0.0
+        self.pause = 0.0
 
 
 class DamagedPartitions:
@@ -57,7 +58,8 @@ class DamagedPartitions:
         found = self._found.get(part.tp)
         why = " ".join(map(str, error.args)) or type(error).__name__
         if found is None or found.part is not part:
-            found = self._found[part.tp] = _Found(part, self._most, why)
+            found = _Found(part, self._most, why)
+            self._found[part.tp] = found
         found.why = why
         if found.limit > 1:
             found.limit = max(1, found.limit // _FEWER)

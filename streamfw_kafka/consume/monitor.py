@@ -91,7 +91,8 @@ class SourceMonitor:
         self._stood: dict[
             TopicPartition, tuple[int, int]
         ] = {}  # the offset that the source was opened again for, and the next delay
-        self.clock = self._looked = 0.0
+        self.clock = 0.0
+        self._looked = 0.0
 
     def begin(self, group: Membership, now: float) -> None:
         """Monitor a new membership, from `now` on (loop time)."""

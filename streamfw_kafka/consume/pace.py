@@ -39,7 +39,8 @@ class CommitLimits:
         self._subscription = subscription
         self.room = TEXTS[0]
         self._refusals = 0
-        self._sent_at = self._slow_until = -math.inf
+        self._sent_at = -math.inf
+        self._slow_until = -math.inf
 
     async def wait(self) -> None:
         """Wait until a commit may be sent. Does not suspend unless the server has refused one."""

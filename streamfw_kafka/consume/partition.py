@@ -58,7 +58,8 @@ class OwnedPartition:
         self.start = start
         self.epoch = epoch
         self.mark = Watermark(start)
-        self.committed = self.sent = committed
+        self.committed = committed
+        self.sent = committed
         self.low = start
         self.blocking = UNKNOWN
         self.since = 0.0
@@ -75,7 +76,9 @@ class OwnedPartition:
         self.first_time: int | None = None
         self.gaps = 0
         self.live = True
-        self.shut = self.bound = self.letters = False
+        self.shut = False
+        self.bound = False
+        self.letters = False
         self.asked = 0
         self.due: list[int] = []
 
@@ -250,7 +253,8 @@ class KafkaDelivery(Delivery, gc=False):
         raw = self.raw_headers
         if type(raw) is not Headers:
             self.identity = self.message_id
-            raw = self.raw_headers = visible_headers(raw)
+            raw = visible_headers(raw)
+            self.raw_headers = raw
         return raw
 
     if not TYPE_CHECKING:  # type checkers see the fields of `Message`

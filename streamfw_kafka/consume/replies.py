@@ -36,7 +36,8 @@ class ReplySource(Source):
         self._next: dict[TopicPartition, int] = {}
         self._opened = AsyncExitStack()
         self._looked = 0.0
-        self._stopped = self.closed = False
+        self._stopped = False
+        self.closed = False
 
     async def reopen(self) -> None:
         """See `Source.reopen`. Continues where it was, so replies from the time of an outage arrive."""

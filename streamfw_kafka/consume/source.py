@@ -73,7 +73,8 @@ class KafkaSource(Source):
 
     def __init__(self, opening: GroupJoiner) -> None:
         self._opening = opening
-        self._subscription = subscription = opening.subscription
+        subscription = opening.subscription
+        self._subscription = subscription
         settings = opening.settings
         bundled = subscription.batch is not None and not opening.topic.mixed_batches
         self._make = maker_of("partition" if subscription.transactional else subscription.ordered_by, bundled)

@@ -309,7 +309,9 @@ class KafkaTransaction(UnitOfWork):
         self._deliveries = deliveries
         self._part = deliveries[0].part
         self._open = False
-        self._refused = self._unanswered = False  # whether the server refused a record
+        # Whether the server refused a record.
+        self._refused = False
+        self._unanswered = False
         self._outage: str | None = None  # why a publish did not reach the server
         self._not_undone: str | None = None  # why a failed call could not be undone
         self.watch = StatementWatch()
@@ -430,7 +432,8 @@ class KafkaTransaction(UnitOfWork):
                 raise self._broken(error, "committing a transaction") from error
         self._open = False
         self._let_go_refused()
-        part.committed = part.sent = max(part.committed, position)
+        part.committed = max(part.committed, position)
+        part.sent = part.committed
         for delivery in self._deliveries:
             part.mark.resolve(delivery.offset)
         part.notes.forget(delivery.offset for delivery in self._deliveries)

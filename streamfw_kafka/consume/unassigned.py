@@ -39,7 +39,8 @@ async def keep_assigned(membership: Membership, subscription: Subscription, clus
     every = leader_knows if settings.static_member is None else min(_EVERY, settings.metadata_age)
     seen: set[TopicPartition] = set()
     assigned: set[TopicPartition] = set()
-    pause = rejoin_at = 0.0
+    pause = 0.0
+    rejoin_at = 0.0
     while True:
         await asyncio.sleep(every)
         before = seen

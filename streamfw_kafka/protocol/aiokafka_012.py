@@ -119,5 +119,6 @@ def adapt(client: Any) -> None:
 
 def protocols_of(join: Any) -> list[tuple[str, bytes]]:
     """See `requests`."""
-    join.group_protocols = protocols = list(join.group_protocols)
+    protocols = list(join.group_protocols)
+    join.group_protocols = protocols
     return protocols

@@ -59,7 +59,8 @@ class Connector:
         self._worked = False
         self._login = Trouble(log, "Kafka: logging in")
         self._outages: dict[str, Trouble] = {}  # by node
-        self._failed_at = self._warned_at = -math.inf
+        self._failed_at = -math.inf
+        self._warned_at = -math.inf
 
     @property
     def login_trouble(self) -> str | None:
@@ -132,7 +133,8 @@ class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in ever
     ) -> None:
         self._connector = connector
         self._timeout = timeout
-        self._settings = settings = connector.settings
+        settings = connector.settings
+        self._settings = settings
         self._muted_until = 0.0
         self._renew_at = math.inf
         self._alarm: asyncio.TimerHandle | None = None

@@ -61,7 +61,8 @@ if TYPE_CHECKING or hasattr(api, "RequestStruct"):
 
     def protocols_of(join: Any) -> list[tuple[str, bytes]]:
         """Return the assignors that aiokafka's request to join offers. The request keeps this list."""
-        join._group_protocols = protocols = list(join._group_protocols)
+        protocols = list(join._group_protocols)
+        join._group_protocols = protocols
         return protocols
 
 else:

@@ -172,7 +172,8 @@ class Sender:
             return
         node = self._leaders.get(number)
         if node is None:
-            node = self._leaders[number] = _Node(number)
+            node = _Node(number)
+            self._leaders[number] = node
             self._tasks.repeat(f"publishing to node {number}", partial(self._serve, node), retry=0.05)
         node.ready.append(queue)
         if node.waiter is not None and not node.waiter.done():

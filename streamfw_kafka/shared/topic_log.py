@@ -226,7 +226,8 @@ class TopicLog(ReadableLog):
         if self._loop.time() > self._refreshed + _KEPT or epoch != self.epoch:
             await self._refresh()
         starts = self._starts
-        ends = self._ends = await self._bounds(self._cluster.latest([TopicPartition(self.name, p) for p in starts]))
+        ends = await self._bounds(self._cluster.latest([TopicPartition(self.name, p) for p in starts]))
+        self._ends = ends
         survey = Survey([(starts[partition], end) for partition, end in ends.items()])
         if not self.has_epoch(epoch):
             terms = {}

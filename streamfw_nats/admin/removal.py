@@ -72,7 +72,8 @@ class GroupRemoval:
         stream = await self._group.jetstream.stream(self._group.stream)
         if stream is None or (self._removal.message_id is None and (view.info.num_pending or view.is_deserted)):
             return stream.state.last_seq if stream else 0, ""
-        last = searched = 0
+        last = 0
+        searched = 0
         async with aclosing(view.unread()) as unread:
             async for sequence, message in unread:
                 last = sequence if self._removal.takes(message.message_id) else last

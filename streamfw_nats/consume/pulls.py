@@ -39,11 +39,16 @@ class Puller:
         self._receive = receive
         self._subject = f"$JS.API.CONSUMER.MSG.NEXT.{group.stream}.{group.durable}".encode()
         self.changed = Signal()
-        self.is_open = self.is_empty = False
+        self.is_open = False
+        self.is_empty = False
         self.failure: BrokerError | None = None
         self._wire: Wire | None = None
-        self._inbox = self._reply = b""
-        self._sid = self._requests = self._wanted = self._missing = 0
+        self._inbox = b""
+        self._reply = b""
+        self._sid = 0
+        self._requests = 0
+        self._wanted = 0
+        self._missing = 0
         self._largest = 1024 * 1024  # bytes of a body in the last answer; at first, the server's usual limit
         self._timers: list[asyncio.TimerHandle] = []
 
@@ -55,7 +60,8 @@ class Puller:
             self._wire = wire
             self._inbox = b"%b.pull.%b" % (wire.inbox, secrets.token_hex(4).encode())
             self._sid = wire.listen(Listener(self._inbox + b".*", self._arrived, self._fail, self._subject))
-        self._wanted = self._missing = max(1, min(count, max_bytes // self._largest, config.max_batch or count))
+        self._wanted = max(1, min(count, max_bytes // self._largest, config.max_batch or count))
+        self._missing = self._wanted
         self._requests += 1
         self._reply = b"%b.%d" % (self._inbox, self._requests)
         body = {"batch": self._wanted, "no_wait": True}

@@ -36,7 +36,8 @@ class Recovery:
         self._claims = claims
         self._puller = puller
         self._is_shared = is_shared
-        self.was_cut = self.has_gap = False
+        self.was_cut = False
+        self.has_gap = False
         self._next_number = 0
 
     def count(self, delivery: NatsDelivery) -> None:

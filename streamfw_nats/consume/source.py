@@ -75,8 +75,10 @@ class NatsSource(Source):
         self._pump = subscription.pump
         self._ordered = subscription.ordered_by is not None
         self._joined = "" if subscription.source is None else group.durable
-        self._members = members = Members(group, term_of(self._client.settings.lease), self._ordered)
-        self._claims = claims = Claims(group, subscription, members.me.name)
+        members = Members(group, term_of(self._client.settings.lease), self._ordered)
+        self._members = members
+        claims = Claims(group, subscription, members.me.name)
+        self._claims = claims
         self._puller = Puller(group, self._receive)
         self._recovery = Recovery(group, members, claims, self._puller, bool(self._joined) or not group.bucket)
         self._lease = Lease(
@@ -91,7 +93,11 @@ class NatsSource(Source):
         self._skipped: list[NatsDelivery] = []  # requeued for other groups, or their dead letters
         self._pattern = ""  # the filters of a `NatsConsumer` that passes over dead letters
         self._is_plain = True  # no message in `Claims.ready` needs a look at its note
-        self._has_backlog = self._is_limited = self._stands_by = self._stopped = self._closed = False
+        self._has_backlog = False
+        self._is_limited = False
+        self._stands_by = False
+        self._stopped = False
+        self._closed = False
         self._fetch_ended: float | None = None  # None during a fetch
         self._discards_read = 0.0
 
@@ -352,7 +358,8 @@ class NatsSource(Source):
     async def stop(self) -> None:
         """See `Source.stop`."""
         if not self._stopped:
-            self._stopped = self._lease.is_draining = True
+            self._stopped = True
+            self._lease.is_draining = True
             self._puller.changed.set()
             with suppress(BrokerError, TimeoutError):
                 async with asyncio.timeout(_CLOSING / 2):

@@ -41,7 +41,8 @@ async def _read(schema: str, source: Wal, group: str, log: LogStatus, sql: async
                 return log
             log = replace(log, copying=True)
             await sql.execute("set local lock_timeout = 100")
-            rows = left = 0
+            rows = 0
+            left = 0
             for shard, slot in enumerate(slots):
                 publication = source.publication_of(group, shard)
                 if (oid := await sql.fetchval(ORIGIN_SQL, publication, *source.place)) is None:

@@ -122,4 +122,5 @@ class KeyedStarts(RangeStarts):
 
     def clear(self) -> None:
         """See `RangeStarts.clear`."""
-        self._shards = self.newest = 0
+        self._shards = 0
+        self.newest = 0

@@ -138,7 +138,8 @@ class Poller:
         self.members = 1.0
         """How many processes divide the keys."""
         self._tasks = owner.child()
-        self.next_at = self.burst_at = 0.0
+        self.next_at = 0.0
+        self.burst_at = 0.0
 
     def add(self, source: Polled) -> None:
         """Poll for a source whenever it is idle."""

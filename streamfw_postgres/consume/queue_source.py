@@ -73,13 +73,16 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._connection = connection
         name = subscription.name
         settings = connection.settings
-        self._history = history = history_of(subscription)
+        history = history_of(subscription)
+        self._history = history
         plain = connection.statements
-        self._sql = sql = sql or (plain if history is None else Statements(settings.schema, history))
+        sql = sql or (plain if history is None else Statements(settings.schema, history))
+        self._sql = sql
         self._facts = QueueFacts(settings.schema, history, sql, self._fence)
         self._settles = SharedConnection(f"settling for {name!r}", connection.sessions, patience=LOCK_TIMEOUT)
         self._claims = connection.shared(f"claiming from {name!r}")
-        self._upkeep = upkeep = connection.upkeep
+        upkeep = connection.upkeep
+        self._upkeep = upkeep
         permits = subscription.permits
         ordered = subscription.ordered_by is not None and self._orders_by_shards
         self._keyed = ordered or (permits is not None and permits.by_key)
@@ -321,7 +324,8 @@ class QueueSource(TableSource[PostgresDelivery]):
         name = self.subscription.name
         group = self.subscription.group
         consumer = await self._claims.value(self._sql.register_group, name, group)
-        self._claimer.consumer = self._depth.consumer = consumer
+        self._claimer.consumer = consumer
+        self._depth.consumer = consumer
         if self.forgot is not None and is_broadcast(name):
             self.forgot(BrokerUnavailable("its group had to be registered again"))
         await self._set_fair()

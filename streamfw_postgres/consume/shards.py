@@ -83,7 +83,8 @@ class Shards:
         self._poll = poll
         self.keyed = keyed
         self._permits = permits if permits is not None and permits.total is not None else None
-        self._allowed = self._fairly_allowed = 0
+        self._allowed = 0
+        self._fairly_allowed = 0
         self._allow(0, 0)
         self._gained = gained
         self._lost = lost
@@ -99,12 +100,15 @@ class Shards:
         self.claiming = asyncio.Lock()
         """Held by a claim, from reading `claimable` until the pump gets its rows, and while rows are given back."""
         self.trouble = Trouble(log, "renewing this process's share of a subscription")
-        self._mine = self._fair = 0
+        self._mine = 0
+        self._fair = 0
         self._leaving: dict[int, set[int]] = {}  # the open rows of the shards that we are giving up
-        self._until = self._renew_at = 0.0
+        self._until = 0.0
+        self._renew_at = 0.0
         self._look = asyncio.Event()
         self._renewed = asyncio.Event()
-        self._handover_pause = self._rested_at = 0.0
+        self._handover_pause = 0.0
+        self._rested_at = 0.0
         self._tasks = Supervisor()
 
     def _new_token(self) -> int:
@@ -143,7 +147,8 @@ class Shards:
 
     def start(self, owner: Supervisor) -> None:
         """Start sharing."""
-        self._tasks = tasks = owner.child()
+        tasks = owner.child()
+        self._tasks = tasks
         keep_renewing(tasks, "shards", self._sharing, self._lease, self.trouble, self._look)
         handover = Trouble(log, "handing a part of a subscription over to another process")
         retry = retry_pause(self._lease)
@@ -163,7 +168,8 @@ class Shards:
 
     def lose(self) -> None:
         """Note that all shards are lost."""
-        self.token = self._mine = 0
+        self.token = 0
+        self._mine = 0
         self._given_up = self._asked
         self._asked = self._new_token()
         self._leaving.clear()

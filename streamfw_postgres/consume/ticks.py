@@ -49,7 +49,9 @@ class Ticks:
         self._slow = 0
         self._scanning = owner.child()
         self._scanned: asyncpg.Record | None = None
-        self._scan_at = self._scan_began = self._took = 0.0
+        self._scan_at = 0.0
+        self._scan_began = 0.0
+        self._took = 0.0
         self._trouble = Trouble(log, "looking for messages that came back")
 
     @property

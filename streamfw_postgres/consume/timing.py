@@ -93,9 +93,13 @@ class ClaimTiming(Timing):
         self._clock = clock
         self._changed = changed
         self._is_relay = is_relay
-        self.is_idle = self.is_paused = False
-        self.tick_at = self._earliest_tick = self._tick_took = 0.0
-        self.spaced_until = self._found_rows_at = -math.inf
+        self.is_idle = False
+        self.is_paused = False
+        self.tick_at = 0.0
+        self._earliest_tick = 0.0
+        self._tick_took = 0.0
+        self.spaced_until = -math.inf
+        self._found_rows_at = -math.inf
 
     @property
     def claim_is_due(self) -> bool:
@@ -179,7 +183,8 @@ class ClaimTiming(Timing):
         if now < self.tick_at:
             return None
         tick = Tick(now, self.wants_claim, self.is_idle)
-        self.wants_claim = self.is_idle = False
+        self.wants_claim = False
+        self.is_idle = False
         self.tick_at = math.inf
         return tick
 

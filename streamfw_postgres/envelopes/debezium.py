@@ -192,7 +192,8 @@ class DebeziumForm:
 
     def _begin(self, row: ChangedRow) -> None:
         """Write the pieces that the events of a transaction share."""
-        self._transaction = transaction = row.transaction
+        transaction = row.transaction
+        self._transaction = transaction
         prefix, database, namespace, table = self._names
         committed = round(transaction.committed_at * 10**6)
         now = time.time_ns()

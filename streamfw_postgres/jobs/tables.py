@@ -52,7 +52,9 @@ from {{schema}}.job"""
 
 def _writes(detailed: bool) -> dict[str, str]:
     """Return the statements that add and update records. If `detailed`, they also store `history` and `input`."""
-    columns = arrays = updates = ""
+    columns = ""
+    arrays = ""
+    updates = ""
     if detailed:
         columns = ", history, input"
         arrays = ", $13::bytea[], $14::bytea[]"

@@ -82,7 +82,8 @@ class StatementBatcher:
         self._timer: asyncio.TimerHandle | None = None
         self._watch: asyncio.TimerHandle | None = None
         self._sent_at = math.inf  # of the running statement
-        self._closed = self._is_stuck = False
+        self._closed = False
+        self._is_stuck = False
         self.is_refused = False
         """True once the server has refused the counters that the statement needs."""
 
@@ -92,7 +93,8 @@ class StatementBatcher:
             return None
         if request.consumer in self._claims:  # a statement does not skip the rows that it has locked
             return None
-        claim = self._claims[request.consumer] = _Claim(request, asyncio.get_running_loop().create_future())
+        claim = _Claim(request, asyncio.get_running_loop().create_future())
+        self._claims[request.consumer] = claim
         self._wake()
         return await claim.answer
 

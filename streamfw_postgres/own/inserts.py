@@ -69,7 +69,8 @@ class Insert:
             self._name = f"{quoted(shape.schema)}.{self._name}"
         self._defaulted = frozenset(name for name, column in self._columns.items() if column.has_default)
         self._fields = {name: f"c{place}" for place, name in enumerate([_DELAY, *self._columns])}
-        self._sql = sql = TableSql(table, shape)
+        sql = TableSql(table, shape)
+        self._sql = sql
         self._usual = {table.roles[role]: sql.value(role, value) for role, value in new_values(table, shape).items()}
         for name in filter(None, (table.created, table.due)):
             if default := _from_the_publish(self._columns[name]):
@@ -185,7 +186,8 @@ class TableInserts:
                 "on schema %s",
                 *(table.table, self._wakes),
             )
-        insert = self._known[table] = Insert(table, shape, wakes)
+        insert = Insert(table, shape, wakes)
+        self._known[table] = insert
         return insert
 
     async def prepared(

@@ -57,7 +57,8 @@ class SessionLock(_Lock):
         self._session: Session | None = None
 
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
-        self._session = session = await self._pool.lend()
+        session = await self._pool.lend()
+        self._session = session
         session.add_termination_listener(self._ended)
         self._role = PinnedConnection(f"holding rows of {self._rows.sql.table.name!r}", session, self._pool.timeout)
         waits = self._pool.own(self._pool.timeout)["lock_timeout"]
@@ -96,7 +97,8 @@ class HandlerLock(_Lock):
             broke()
 
         self.holder = HandlerClaimConnection(pool, lost, local(PLANS))
-        self.locked = self.holder.claim = LockedClaim(self.holder, math.inf)
+        self.locked = LockedClaim(self.holder, math.inf)
+        self.holder.claim = self.locked
 
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
         await self.holder.begin()

@@ -62,9 +62,10 @@ class TablePublisher:
             self._inserts.forget(table)
             cause = why.__cause__
             message = messages[place]
-            answers[place] = answer = (
+            answer = (
                 rejected(table, message, str(cause).partition("\n")[0]) if _of_a_row(why) else failure(message, why)
             )
+            answers[place] = answer
             answer.__cause__ = why
         fresh: dict[str, bool] = {}
         for message in (one for one, answer in zip(messages, answers, strict=True) if answer is None):

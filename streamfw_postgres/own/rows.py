@@ -101,7 +101,9 @@ class OwnRows(FencedRows):
         """Return the same statements on the connection that has the locks of the rows."""
         other = copy(self)
         other.sends_held = bool(self.sql.table.where and (self.sql.table.on_done or self.sql.table.on_dead))
-        other.role = other._reading = other._renewing = role
+        other.role = role
+        other._reading = role
+        other._renewing = role
         return other
 
     # -- claiming

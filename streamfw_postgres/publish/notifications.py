@@ -133,7 +133,8 @@ def shared_wakes(*key: object) -> Wakes:
     place = (id(asyncio.get_running_loop()), *key)
     wakes = _shared.get(place)
     if wakes is None:
-        wakes = _shared[place] = Wakes()
+        wakes = Wakes()
+        _shared[place] = wakes
     return wakes
 
 

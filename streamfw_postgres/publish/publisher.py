@@ -213,7 +213,9 @@ class PostgresPublisher:
     def _next_group(self, most: int) -> list[_Job]:
         # Messages whose caller has given up are not sent any more.
         self._jobs = [job for job in self._jobs if not job.done.cancelled()]
-        count = size = taken = 0
+        count = 0
+        size = 0
+        taken = 0
         for job in self._jobs:
             count += len(job.items)
             size += job.size
@@ -320,7 +322,8 @@ class PostgresPublisher:
 
 
 def _jobs(items: list[Item]) -> Iterator[_Job]:
-    start = size = 0
+    start = 0
+    size = 0
     for index, (message, _) in enumerate(items):
         length = len(message.body)
         if index - start >= _MOST or (index > start and size + length > _MOST_BYTES):

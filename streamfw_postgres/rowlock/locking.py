@@ -92,7 +92,8 @@ class RowLocker:
         care."""
         want, inline = self._claimer.budget(limit, max_bytes)
         journal = self._held.journal
-        claim = holder.claim = LockedClaim(holder, time.monotonic() + holder.longest_idle)
+        claim = LockedClaim(holder, time.monotonic() + holder.longest_idle)
+        holder.claim = claim
         try:
             rows = await self._locked(holder, want, inline)
             if not rows or self._connections.is_stopped or self._needs_care(rows, holder):

@@ -94,7 +94,8 @@ class LockedTransaction(PostgresUnit):
             self._not_begun()
             raise LeaseLost(self._deliveries[0], "its connection was lost before its handler began")
         self.connection = self._holder.connection
-        self.link = link = getattr(self.connection, "_con", None) or self.connection
+        link = getattr(self.connection, "_con", None) or self.connection
+        self.link = link
         self._holder.entered = True
         try:
             if is_ended(link):
@@ -138,14 +139,16 @@ class LockedTransaction(PostgresUnit):
             end(self.connection)  # it may be committed or not
             await self._broken()
             raise
-        self._savepoint = self._holder.entered = False
+        self._savepoint = False
+        self._holder.entered = False
         forget_transaction(self.link)
         await self._holder.drop()
         self._publisher.committed()
         await self._committed()
 
     async def _broken(self) -> None:
-        self._savepoint = self._holder.entered = False
+        self._savepoint = False
+        self._holder.entered = False
         forget_transaction(self.link)
         await self._free()
 
@@ -153,7 +156,8 @@ class LockedTransaction(PostgresUnit):
         """Roll the handler's writes back. The row stays locked."""
         if not self._savepoint:
             return
-        self._savepoint = self._holder.entered = False
+        self._savepoint = False
+        self._holder.entered = False
         await self._take_back()
         try:
             with self._holder.deadline():

@@ -74,10 +74,14 @@ class LeaderElection:
         self._poll = poll
         self._needs_all = needs_all
         self._missed = missed
-        self._all = self.channels = channels
+        self._all = channels
+        self.channels = channels
         self.place: Literal["leader", "successor"] | None = None
         self._name: int | None = None  # of the election that the server knows us in
-        self._joined_at = self._look_at = self._successor_seen_at = self._deaf_until = 0.0
+        self._joined_at = 0.0
+        self._look_at = 0.0
+        self._successor_seen_at = 0.0
+        self._deaf_until = 0.0
         self._term_ends = -math.inf
         self._heard = 0
 
@@ -102,7 +106,8 @@ class LeaderElection:
         candidate.changed.clear()
         if self._name is not None and self._joined_at < candidate.joins_at:
             await self._connection.fetch(_LEAVE, self._all[0], str(self._name))
-            self._name = self.place = None
+            self._name = None
+            self.place = None
         if candidate.members and time.monotonic() >= candidate.joins_at:
             await self._listen(has_successor=await self._look())
         else:
@@ -117,7 +122,8 @@ class LeaderElection:
         is_fit = now >= candidate.fit_at
         if self._name is None:
             self._name = candidate.name
-            self._joined_at = self._successor_seen_at = now
+            self._joined_at = now
+            self._successor_seen_at = now
         name = self._name
         if is_new or (self.place is not None and not is_fit):
             await self._join_without_place(name)

@@ -93,7 +93,9 @@ class HandlerPool:
         self._has_marked = False
         self._pool: _CountingPool | None = None
         self._making = asyncio.Lock()
-        self._closed = self._ticking = self._cooling = False
+        self._closed = False
+        self._ticking = False
+        self._cooling = False
         self._deadlines: set[_Deadline] = set()
         self._warm: list[Pooled] = []
         self.isolation: Isolation = isolation
@@ -169,7 +171,8 @@ class HandlerPool:
 
     def _watch_borrowed(self, link: Pooled) -> Callable[[], None]:
         """Watch a connection that a handler has taken by itself, until the returned function is called."""
-        link.watch = watch = StatementWatch()
+        watch = StatementWatch()
+        link.watch = watch
         self.watch(watch, link, None, is_marked=False)
 
         def unwatch() -> None:
@@ -303,7 +306,8 @@ def handed_on(connection: Pooled) -> Pooled:
     """Return a new proxy for a connection of the pool. Tasks that have kept the old one cannot use it any more."""
     proxy = cast(Any, connection)
     proxy._con._on_release()
-    proxy._holder._proxy = new = PoolConnectionProxy(proxy._holder, proxy._detach())
+    new = PoolConnectionProxy(proxy._holder, proxy._detach())
+    proxy._holder._proxy = new
     return cast(Pooled, new)
 
 

@@ -55,7 +55,9 @@ class SessionPool:
         self.impatient = {**self.own(timeout), "lock_timeout": _LOCK_TIMEOUT}
         self.settings: dict[Session, Mapping[str, str]] = {}
         """All sessions, with their current settings."""
-        self.lent = self.statements = self._withheld = 0
+        self.lent = 0
+        self.statements = 0
+        self._withheld = 0
         self.stretch = 1.0
         """Factor on time limits below `timeout`. A new session needs several round trips to prepare a statement. If
         those took too long each time, no session would ever get that far."""

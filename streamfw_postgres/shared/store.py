@@ -119,7 +119,8 @@ class PostgresLogs(JournalStore):
     def _table(self, row: asyncpg.Record) -> LogTable:
         table = self.log_tables.get(row[1])
         if table is None or table.id != row[0]:
-            table = self.log_tables[row[1]] = LogTable(self, *row)
+            table = LogTable(self, *row)
+            self.log_tables[row[1]] = table
         return table
 
     async def logs(self, name: str | None = None) -> list[LogTable]:

@@ -37,7 +37,8 @@ class PostgresQueue(StoredQueue):
         self.definition = msgspec.json.decode(self._text, type=Definition)
         table = host.log_tables.get(self.name)
         if table is None or table.id != number:
-            table = host.log_tables[self.name] = LogTable(host, number, self.name, partitions, intake)
+            table = LogTable(host, number, self.name, partitions, intake)
+            host.log_tables[self.name] = table
         self._host = host
         self._table = table
 

@@ -131,7 +131,8 @@ class PostgresUnit(UnitOfWork):
     def _hand_over(self) -> None:
         """Watch the statements from here on. A lost connection raises its own error."""
         link = self.link
-        self.watch = watch = StatementWatch() if self.loan is None else self.loan.watch
+        watch = StatementWatch() if self.loan is None else self.loan.watch
+        self.watch = watch
         watch.is_open = lambda: link.is_closed() or link.is_in_transaction()
         if hasattr(link, "watch"):  # an ORM's own connection has none
             link.watch = watch
@@ -175,7 +176,8 @@ class PostgresUnit(UnitOfWork):
 class PooledTransaction(PostgresUnit):
     """A transaction on a connection of the handlers' pool or of an ORM, for a handler on any broker."""
 
-    _open = _committed = False
+    _open = False
+    _committed = False
     _takes_no_writes = False
     _ends_last = False  # whether our statements follow the handler even if it is not shared
     _limits: Mapping[str, float] = {}
@@ -235,7 +237,8 @@ class PooledTransaction(PostgresUnit):
     async def _borrow(self, lender: Lender) -> Isolation:
         """Take the connection of an ORM, and return the isolation level for it."""
         with orm_watch(self._pool, lender):
-            self.loan = loan = await lender.lend(self._pool)
+            loan = await lender.lend(self._pool)
+            self.loan = loan
         try:
             self.link, isolation = link_of(loan, self._pool.isolation)
         except BrokerRefused:
@@ -273,7 +276,9 @@ class PooledTransaction(PostgresUnit):
 
     def _take(self, connection: Pooled) -> None:
         self.connection = connection
-        self.link = link = self.connection._con  # the handler's proxy costs a lookup per call
+        # The handler's proxy costs a lookup per call.
+        link = self.connection._con
+        self.link = link
         self._limits = link.limits
         self._prepared = link.prepared
         self._open = True
@@ -296,7 +301,8 @@ class PooledTransaction(PostgresUnit):
     def _note_begun(self, isolation: Isolation) -> None:
         """Tell asyncpg of the transaction, or it would refuse the handler's savepoints and cursors."""
         if hasattr(self.link, "_top_xact"):
-            self.link._top_xact = transaction = Transaction(self.link, isolation, False, False)
+            transaction = Transaction(self.link, isolation, False, False)
+            self.link._top_xact = transaction
             transaction._state = TransactionState.STARTED  # type: ignore[attr-defined]
             if self.loan is not None:
                 self.loan.begun(transaction)

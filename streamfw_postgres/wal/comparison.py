@@ -109,7 +109,8 @@ class Comparison:
             await record.check()
             if not record.is_upgraded_from(known.system):
                 self.start_over()
-            self._changes.delivered = record.read_until = 0
+            self._changes.delivered = 0
+            record.read_until = 0
         elif record.was_on_standby:
             pass  # it keeps its slots only while it continues its own log, and replays again after a restart
         elif history == known:
@@ -131,7 +132,8 @@ class Comparison:
     def start_over(self) -> None:
         """Note that the log is another one, and forget what was read."""
         self._record.gaps.note(_RESTORED)
-        self._changes.delivered = self._record.read_until = 0
+        self._changes.delivered = 0
+        self._record.read_until = 0
         self._changes.lose()
 
     async def _read_history(self) -> tuple[History, int]:

@@ -182,7 +182,8 @@ class Continuity:
         record = await self._record()
 
         before = self._lineage if record is None or record.lineage is None else record.lineage
-        is_moved = is_upgraded = False
+        is_moved = False
+        is_upgraded = False
         if found is not None and before is not None and found.lineage.system != before.system:
             is_moved = True
             is_upgraded = is_kept and before.survives_upgrade(self._server.log_host)

@@ -132,7 +132,8 @@ class Copier:
                     while await self._advance(source):
                         pass
                 finally:
-                    self.place = self._chunk = None
+                    self.place = None
+                    self._chunk = None
                     self._recent = []
                     self._forgot = True
                     self._unseen = lambda xid: True
@@ -220,7 +221,8 @@ class Copier:
                 self._recent = [change for change in self._recent if self._unseen(change[0])]
             token = secrets.token_hex(8)
             shape = msgspec.json.encode(table.shape).decode()
-            self._chunk = chunk = _Chunk(token.encode(), progress.started, rows, last, shape, final, asyncio.Future())
+            chunk = _Chunk(token.encode(), progress.started, rows, last, shape, final, asyncio.Future())
+            self._chunk = chunk
             await sql.execute(_MARK, COPY_PREFIX, token)
         return chunk
 

@@ -40,7 +40,9 @@ class Distribution:
         """The position behind the last change that any process is known to have got."""
         self.is_under_way = False
         """Whether some events are neither in the stream nor in the positions."""
-        self._waiting = self._waiting_bytes = 0  # changes that no worker has taken
+        # Changes that no worker has taken.
+        self._waiting = 0
+        self._waiting_bytes = 0
         self._fresh = 0  # bytes of changes that are not in them yet
         self._settled = asyncio.Event()
 
@@ -73,7 +75,9 @@ class Distribution:
         self.positions.reset()
         self.losses += 1
         self.is_under_way = False
-        self._waiting = self._waiting_bytes = self._fresh = 0
+        self._waiting = 0
+        self._waiting_bytes = 0
+        self._fresh = 0
         for feed in self.feeds.values():
             feed.lose()
 

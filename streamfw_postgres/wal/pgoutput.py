@@ -168,7 +168,9 @@ def in_runs(events: Iterable[Event]) -> list[Event | list[ChangedRow]]:
     """Return the events, with consecutive changes of one transaction, table and operation as lists."""
     found: list[Event | list[ChangedRow]] = []
     run: list[ChangedRow] = []
-    relation = operation = transaction = None
+    relation = None
+    operation = None
+    transaction = None
     for event in events:
         if type(event) is not ChangedRow:
             found.append(event)
@@ -234,7 +236,8 @@ class Decoder:
         self._relations: dict[int, Relation] = {}
         self._transaction = Transaction(0, 0.0, 0)
         self._type_names: dict[int, tuple[str, str]] = {}
-        self._number = self._previous = 0
+        self._number = 0
+        self._previous = 0
         self.inside = False
         """Whether the end of a transaction is still to come."""
 

@@ -208,7 +208,8 @@ class LogReader:
 
     def attach(self, feed: Feed) -> None:
         """Add a source. Reading begins when all of the plan are there, or their changes would be missed."""
-        self.changes.feeds[feed.wal.place] = self.changes.routes.sources[feed.wal.place] = feed
+        self.changes.feeds[feed.wal.place] = feed
+        self.changes.routes.sources[feed.wal.place] = feed
         if self.changes.complete:
             self._restart()  # if one was paused, its changes have to come again
 
@@ -451,7 +452,9 @@ class LogReader:
             await self._leave_bookmark(stream)
         self._bookmarks.end_stream()
         was_suspended = self._stream is stream and self._streams.may_have_lost_slot(stream)
-        self._stream = self.monitor.status = self.monitor.old_slot = None
+        self._stream = None
+        self.monitor.status = None
+        self.monitor.old_slot = None
         if losses == self.changes.losses:  # otherwise it may be a position in another log
             self.changes.positions.confirmed = max(self.changes.positions.confirmed, stream.confirmed)
             self._record.read_until = self.changes.positions.confirmed

@@ -210,7 +210,8 @@ class LogReaders:
         """Return a new reader. `first`: the slot of the first shard."""
         host = self._host
         plan = needs.plan
-        copying = self._copying[plan.slot] = host.dedicated("copying tables", _COPYING, session=_TABLES)
+        copying = host.dedicated("copying tables", _COPYING, session=_TABLES)
+        self._copying[plan.slot] = copying
         routes = Routes(plan, server.primary, copying, needs.publication, record)
         for text in (*needs.publication.broken, *needs.publication.warnings):
             routes.warn(text)
@@ -218,7 +219,8 @@ class LogReaders:
         if share is None:
             limit = {"idle_session_timeout": f"{_SILENT:g}s"}
             role = host.dedicated("locking a part of the log", session=limit)
-            share = self._shares[first] = Share(role, first, plan.shards)
+            share = Share(role, first, plan.shards)
+            self._shares[first] = share
         if plan.is_surplus:
             share = Share(share.role, first, 1)  # whoever comes first reads it, beside its share
         changes = Distribution(plan, routes, _LIMIT)

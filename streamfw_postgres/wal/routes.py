@@ -179,7 +179,8 @@ class Routes:
                 keys.pop(partition.oid, None)
             else:
                 keys[partition.oid] = partition.key
-        feed = self.feeds[relation] = await self.learn(relation, row.transaction.xid)
+        feed = await self.learn(relation, row.transaction.xid)
+        self.feeds[relation] = feed
         if feed is not None and relation.oid in self._latest and row.operation != "truncate":
             await self.compare()  # the server describes its tables again after a publication has changed
         self._latest[relation.oid] = relation
@@ -197,7 +198,8 @@ class Routes:
             source = None if relation.table == RECORD else await self._source_today(relation)
             if source is None:
                 return None
-            relation.schema, relation.table = place = source.place
+            place = source.place
+            relation.schema, relation.table = place
         await self._columns.complete(relation, xid)
         feed = self.sources[place]
         try:

@@ -74,7 +74,8 @@ class PerRelation(dict[Relation, T]):
     def __missing__(self, relation: Relation) -> T:
         if len(self) > _MOST:
             self.clear()
-        made = self[relation] = self._make(relation)
+        made = self._make(relation)
+        self[relation] = made
         return made
 
 

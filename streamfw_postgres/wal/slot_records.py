@@ -54,7 +54,8 @@ class SlotRecords:
     def __init__(self, role: DedicatedConnection, schema: str) -> None:
         self._role = role
         self._schema = schema
-        self._readable = self._warned = False
+        self._readable = False
+        self._warned = False
 
     async def read(self, slot: str | None = None) -> list[SlotRecord]:
         """Return all records, or that of one slot. Nothing if the table cannot be used. Raises `BrokerError`."""

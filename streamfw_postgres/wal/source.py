@@ -88,7 +88,8 @@ class WalSource(Source, Followable):
         self._holding: dict[int, bool] = {}  # see `Feed`
         shared = self._queue, self._arrived, dict[int, tuple[float, Callable[[], None]]](), self._holding
         self.feeds = [Feed(subscription, shard, decoder, max_body, *shared) for shard, _ in enumerate(self.readers)]
-        self._stopped = self._closed = False
+        self._stopped = False
+        self._closed = False
         self._crossing: list[WalDelivery] = []  # fetched changes that are in the order of other keys too
         self._marks: dict[int, Callable[[], Awaitable[bool]]] = {}  # by number. A fan-out has one shard
         self._turn = 0
@@ -137,7 +138,8 @@ class WalSource(Source, Followable):
             return taken
         if len(self.feeds) > 1:
             for change in taken:
-                change.turn = self._turn = self._turn + 1
+                change.turn = self._turn + 1
+                self._turn = change.turn
         for shard, (feed, reader) in enumerate(zip(self.feeds, self.readers, strict=True)):
             theirs = taken if len(self.feeds) == 1 else [one for one in taken if one.shard == shard]
             feed.open.update({delivery.number: delivery for delivery in theirs})
@@ -247,9 +249,8 @@ class WalSource(Source, Followable):
         short for them, none is handled, and the next reader continues at a bookmark."""
         queue = self._queue
         if self._ends is None:
-            ends = self._ends = [
-                end if (end := reader.changes.positions.begun()) < math.inf else 0 for reader in self.readers
-            ]
+            ends = [end if (end := reader.changes.positions.begun()) < math.inf else 0 for reader in self.readers]
+            self._ends = ends
             left = sum(map(self.holds_back, chain(queue, *(feed.open.values() for feed in self.feeds))))
             if self._finished and left * (time.monotonic() - self._busy_since) / self._finished > seconds:
                 self._ends = [0] * len(ends)
@@ -297,7 +298,8 @@ class WalSource(Source, Followable):
     async def close(self) -> None:
         """See `Source.close`. What is not settled is sent again to the next reader."""
         if not self._closed:
-            self._stopped = self._closed = True
+            self._stopped = True
+            self._closed = True
             self._arrived.set()
             await self._on_close(self)
 

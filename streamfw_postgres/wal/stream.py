@@ -69,14 +69,16 @@ class ReplicationStream(asyncio.Protocol):
         self._decoder = Decoder()
         self._rest = bytearray()  # the beginning of a message
         self._wanted = 0  # its size
-        self._bytes = self._paused = 0
+        self._bytes = 0
+        self._paused = 0
         self._confirmed = 0
         self._all_confirmed = True
         self._answer: asyncio.Future[list[list[str | None]]] | None = None
         self._rows: list[list[str | None]] = []
         self._streaming = False
         self._is_leaving = False
-        self._heard = self._asked = time.monotonic()
+        self._heard = time.monotonic()
+        self._asked = self._heard
         self._asked_often = 0
         self._timer: asyncio.TimerHandle | None = None
         self._gone: asyncio.Future[None] = self._loop.create_future()

@@ -84,7 +84,8 @@ class Properties(msgspec.Struct, gc=False, kw_only=True):
         """
         raw = self.raw_headers
         if not isinstance(raw, dict):
-            raw = self.raw_headers = _tables.decode_table(raw) if raw else {}
+            raw = _tables.decode_table(raw) if raw else {}
+            self.raw_headers = raw
         return raw
 
 
@@ -180,7 +181,8 @@ class Receipts:
 
     def waiting(self) -> asyncio.Future[None]:
         """Return a future that resolves when all answers are there. Only the last returned future counts."""
-        self._waiter = waiter = (self._loop or asyncio.get_running_loop()).create_future()
+        waiter = (self._loop or asyncio.get_running_loop()).create_future()
+        self._waiter = waiter
         return waiter
 
 

@@ -206,7 +206,8 @@ class ServerConnection(ABC):
     def _known(self, channel: _L) -> _L:
         """Register the channel with aiormq's connection."""
         channel.write_queue = cast("asyncio.Queue[ChannelFrame]", WriteQueue(self.library.write_queue, self.tasks))
-        self.library.channels[channel.number] = self._last_users[channel.number] = channel
+        self.library.channels[channel.number] = channel
+        self._last_users[channel.number] = channel
         return channel
 
     async def _free_number(self, doing: str) -> int:

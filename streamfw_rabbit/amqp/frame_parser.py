@@ -139,7 +139,8 @@ class Sink:
         self.want: bytes = b""  # the method whose content is being read; empty: none
         self.method = b""
         self.properties = b""
-        self.size = self.got = 0
+        self.size = 0
+        self.got = 0
         self.parts: list[bytes] = []
 
 
@@ -255,7 +256,8 @@ class Parser:
                 sink.want = method
                 sink.method = data[at + 11 : last]
                 sink.parts = []
-                sink.got = sink.size = 0
+                sink.got = 0
+                sink.size = 0
                 return True
             return False
         if not sink.want:

@@ -180,7 +180,9 @@ def with_expiration(properties: Properties, in_stream: bool = False) -> dict[str
     table = {**table, EXPIRES: str(seconds)}
     if not in_stream:
         table[DUE] = f"{due if now - seconds < due < now else now:.3f}"
-    table = properties.raw_headers = {name: table[name] for name in sorted(table)}  # as it comes back in a copy
+    # As it comes back in a copy.
+    table = {name: table[name] for name in sorted(table)}
+    properties.raw_headers = table
     return table
 
 

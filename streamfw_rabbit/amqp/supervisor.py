@@ -293,7 +293,8 @@ class ConnectionSupervisor:
         self._current = connection
         if self.connects > 1:
             log.info("RabbitMQ connection %r is up again: %s", self.options.name, connection.where)
-        self.last_error = self.locked_out = None
+        self.last_error = None
+        self.locked_out = None
         self._told = 0.0
         self._host -= 1  # this connection must be the first to be told
         connection.on_blocked = self._blocked

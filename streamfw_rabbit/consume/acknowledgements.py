@@ -31,7 +31,8 @@ class DeliveryTags:
     __slots__ = ("_closed", "_done", "_open", "_ready", "_told")
 
     def __init__(self) -> None:
-        self._told = self._ready = 0
+        self._told = 0
+        self._ready = 0
         self._done: set[int] = set()  # settled tags behind the gap
         self._open: set[int] = set()  # unsettled tags before the acknowledged position
         self._closed: list[int] = []  # formerly open tags that are settled but not yet acknowledged
@@ -82,7 +83,8 @@ class DeliveryTags:
         """Return those of `tags` that are not settled, and count them as acknowledged, because the caller rejects them
         singly. `last`: the last delivered tag. Call this only after ``frames(True)``."""
         self._open.update(range(self._told + 1, last + 1))
-        self._told = self._ready = max(last, self._told)
+        self._told = max(last, self._told)
+        self._ready = self._told
         given = [tag for tag in tags if tag in self._open]
         self._open.difference_update(given)
         return given
@@ -109,6 +111,7 @@ class DeliveryTags:
         told = sorted(self._done)
         last = told[-1]
         self._open.update(tag for tag in range(self._ready + 1, last) if tag not in self._done)
-        self._told = self._ready = last
+        self._told = last
+        self._ready = last
         self._done.clear()
         return [(tag, False) for tag in told]

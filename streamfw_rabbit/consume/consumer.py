@@ -240,7 +240,8 @@ class Consumer:
         self._resizing: asyncio.Task[None] | None = None
         self._ended = False
         self.holding = False
-        self.paused = self.occupied = False
+        self.paused = False
+        self.occupied = False
 
     async def begin(self, prefetch: int | None = None) -> None:
         """Start the consumer. Returns after the server's ConsumeOk. `prefetch`: instead of the window's. Raises a

@@ -118,7 +118,8 @@ def maker_of(
         table: Mapping[str, FieldValue] = {}
         headers: Headers | Properties
         try:
-            headers = properties = raw.properties
+            headers = raw.properties
+            properties = headers
             table = with_expiration(properties) if properties.expiration else properties.headers
         except ValueError as error:  # the sender's mistake; the message can still be handled
             properties = Properties()

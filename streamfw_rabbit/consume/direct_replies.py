@@ -43,7 +43,8 @@ class ReplySource(Source):
         self._make = maker_of(address, None, REPLY_TO, "header", None)
         self._channel: Channel | None = None
         self._waiter: asyncio.Future[None] | None = None
-        self._stopped = self._closed = False
+        self._stopped = False
+        self._closed = False
         publishing.add_inbox(address, self._confirm_channel)
 
     async def _consume(self, channel: Channel) -> None:

@@ -109,7 +109,8 @@ class Notebook:
         self._latest = 0.0  # the newest `Note.written`, which a later note exceeds whatever the clocks say
         self._pages = 0
         self._has_confirmed = False
-        self._declared = self._off = False
+        self._declared = False
+        self._off = False
 
     def _failed(self, error: BrokerError) -> None:
         self._declared = False

@@ -44,7 +44,8 @@ class Parking:
         self._channel = channel
         self._frames: Frames = []
         self._rejected: list[int] = []
-        self._late = self._due = False
+        self._late = False
+        self._due = False
         self._parked = 0  # the last tag that had arrived at the last look
         self._sending: asyncio.Task[None] | None = None
 

@@ -139,7 +139,8 @@ class RetryLater:
     def start(self, delivery: RabbitDelivery, after: float, attempt: int, pump: PumpControl | None = None) -> None:
         """Deliver the message again after `after` seconds, as this attempt. `pump` has asked for this retry."""
         place = (delivery.channel_id, delivery.tag)
-        task = self.moving[place] = self._tasks.spawn("sending a retry", self._move(delivery, after, attempt, pump))
+        task = self._tasks.spawn("sending a retry", self._move(delivery, after, attempt, pump))
+        self.moving[place] = task
         task.add_done_callback(lambda _: self.moving.pop(place))
         task.add_done_callback(lambda _: self._stuck.pop(place, None))
 

@@ -248,7 +248,7 @@ class RabbitSource(Source):
 
     async def _consume(self, channel: Channel, version: tuple[int, ...], lifts_timeout: bool) -> None:
         timeout = self._timeout.seconds
-        self._held = held = UnsettledDeliveries(
+        held = UnsettledDeliveries(
             channel,
             version,
             self._plan,
@@ -259,6 +259,7 @@ class RabbitSource(Source):
             self._recovery,
             lifts_timeout=lifts_timeout,
         )
+        self._held = held
         self._away = _STARTING
         channel.on_closed = partial(self._ended, channel)
         channel.on_cancelled = partial(self._cancelled, channel)

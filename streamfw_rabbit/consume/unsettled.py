@@ -92,7 +92,9 @@ class UnsettledDeliveries:
             go_on=go_on,
             lifts_timeout=lifts_timeout,
         )
-        self.settled = self.kept = self.most_returns = 0
+        self.settled = 0
+        self.kept = 0
+        self.most_returns = 0
         self.told_at = float("-inf")
         self._window = window
         self._subscription = subscription

@@ -175,7 +175,9 @@ class ConfirmChannel:
 
     async def _changed(self, deadline: float) -> bool:
         """Wait for a change. Return False if there was none until `deadline`."""
-        change = self._change = asyncio.get_running_loop().create_future()  # only one task waits at a time
+        # Only one task waits at a time.
+        change = asyncio.get_running_loop().create_future()
+        self._change = change
         try:
             async with asyncio.timeout_at(deadline):
                 await change
@@ -209,7 +211,8 @@ class ConfirmChannel:
             self.wake()
         if len(watched) > _FEW:
             # A group without an answer must not keep finished groups behind it in memory.
-            self._watched = watched = deque([one for one in watched if one[1].left])
+            watched = deque([one for one in watched if one[1].left])
+            self._watched = watched
         self._watching = loop.call_later(_LOOK, self._look) if watched else None
 
     def _give_up(self, receipts: Receipts) -> None:

@@ -101,7 +101,8 @@ class Routing:
             raise failure(Rejected, message, mistake)
         task = self._finding.get(name)
         if task is None:
-            task = self._finding[name] = self._asking.tasks.call("looking up a name", self._find(name, deadline))
+            task = self._asking.tasks.call("looking up a name", self._find(name, deadline))
+            self._finding[name] = task
             task.add_done_callback(lambda _: self._finding.pop(name))
         await asyncio.wait({task})
         if task.cancelled():

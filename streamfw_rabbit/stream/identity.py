@@ -81,7 +81,9 @@ class Trail:
 
     def forget(self) -> None:
         """Forget all messages."""
-        self._last = self._next = self.stored = None
+        self._last = None
+        self._next = None
+        self.stored = None
 
     def look(self, position: int) -> None:
         """Note the current position."""

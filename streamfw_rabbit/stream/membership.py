@@ -90,13 +90,16 @@ class GroupMembership:
         self.reading: Reading | None = None
         self.tick = Signal()
         self._ended = Signal()
-        self.end = self.stores = 0
+        self.end = 0
+        self.stores = 0
         self._count: int | None = None  # of the stream's entries, when its end was last looked for
         self.on_over: Callable[[], None] = lambda: None
         self._declared: ServerConnection | None = None
         self._anew = False  # the stream was missing before we declared it, and this was not handled yet
         self.entry = ResumePoint(0, sure=True)
-        self._held = self._stands_by = self._ousted = False
+        self._held = False
+        self._stands_by = False
+        self._ousted = False
         # A reader that has to be closed, because its channel may still hold the lock.
         self._ended_one: Reader | None = None
         self._why = "not open yet"
@@ -254,7 +257,8 @@ class GroupMembership:
             self._over(reading)
 
     def _over(self, reading: Reading) -> None:
-        reading.live = self._held = False
+        reading.live = False
+        self._held = False
         self.on_over()
         self._subscription.pump.hold()
         self._subscription.pump.release(drop=_is_over)

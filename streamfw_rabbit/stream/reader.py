@@ -147,7 +147,9 @@ class Reader:
         self._tag = ""
         self._flows = False
         self._buffer: list[RawDelivery] = []
-        self._taken = self._latest = 0  # messages since the last acknowledgement, and the last tag
+        # Messages since the last acknowledgement, and the last tag.
+        self._taken = 0
+        self._latest = 0
 
     @classmethod
     async def locked(

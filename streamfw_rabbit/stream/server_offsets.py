@@ -112,7 +112,8 @@ class _InStream(Bookmark):
         self._client: Client | None = None
         self._lost: asyncio.Future[None] | None = None  # resolves when the client's connection ends
         self._ours: set[int | None] = set()  # values that may be ours; several if it is unknown which ones have arrived
-        self._closed = self._worked = False
+        self._closed = False
+        self._worked = False
 
     async def take(self) -> int | None:
         found = await self._do(self._queried())
@@ -150,7 +151,8 @@ class _InStream(Bookmark):
 
     async def _do(self, work: Coroutine[object, None, _T]) -> _T:
         """Wait for an answer. After a timeout the connection is not used again. Raises a `BrokerError`."""
-        lost = self._lost = asyncio.get_running_loop().create_future()
+        lost = asyncio.get_running_loop().create_future()
+        self._lost = lost
         whole = asyncio.create_task(work, name="streamfw asking for an offset")
         try:
             waiting = {whole, lost}
@@ -177,7 +179,8 @@ class _InStream(Bookmark):
         if self._client is None:
             self._check()
             password = await self._offsets.secret.read()
-            self._client = client = self._made()
+            client = self._made()
+            self._client = client
             await client.start()
             offsets = self._offsets
             await client.authenticate(self._place.vhost, offsets.username, password)

@@ -95,7 +95,9 @@ class StreamSource(Source):
         self._returned_below = 0  # an offset
         self._chores = supervisor_of(self).child()
         self._settled = 0  # messages settled since the last store
-        self._full = self._stopped = self._closed = False
+        self._full = False
+        self._stopped = False
+        self._closed = False
         self._failure: BrokerError | None = None
         self.late = 0
 

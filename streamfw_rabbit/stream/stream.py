@@ -295,7 +295,8 @@ def maker_of(subscription: Subscription, stream: Stream) -> Make:
         table: Mapping[str, FieldValue] = {}
         headers: Headers | Properties
         try:
-            headers = properties = raw.properties
+            headers = raw.properties
+            properties = headers
             table = with_expiration(properties, in_stream=True) if properties.expiration else properties.headers
         except ValueError as error:  # the sender's mistake; the message can still be handled
             properties = Properties()

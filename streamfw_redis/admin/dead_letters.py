@@ -56,7 +56,8 @@ class RedisDeadLetters(DeadLetters):
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`."""
-        done = left = 0
+        done = 0
+        left = 0
         async for entry_id, letter in self._letters(message_ids):
             group = letter.headers.get(ORIGIN_GROUP, "")
             keys = (self._key, group_keys(letter.headers.get(ORIGIN, ""), group)[1])

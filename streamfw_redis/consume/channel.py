@@ -72,7 +72,10 @@ class ChannelSource(Source):
         self._bytes = 0
         self._arrived = Signal()
         self._broken: str | None = None
-        self._stopped = self._closed = self._asked = self._kept = False
+        self._stopped = False
+        self._closed = False
+        self._asked = False
+        self._kept = False
 
     async def begin(self) -> None:
         """Subscribe."""
@@ -82,7 +85,8 @@ class ChannelSource(Source):
         """See `Source.reopen`."""
         self._check_open()
         self._disconnect()
-        self._socket = socket = await self._client.connect()
+        socket = await self._client.connect()
+        self._socket = socket
         socket.on_push = self._pushed
         if socket.renewal is not None:  # only RESP3 allows AUTH after SUBSCRIBE
             with suppress(ReplyError, OSError):  # the renewal reports a server without it, and SUBSCRIBE a lost one
@@ -147,7 +151,8 @@ class ChannelSource(Source):
         if self._asked:
             self._broken = "the server does not answer"
             return
-        self._asked = self._kept = True
+        self._asked = True
+        self._kept = True
         self._socket.transport.write(pack(("PING",)))
 
     def _take(self, limit: int, max_bytes: int) -> list[Delivery]:

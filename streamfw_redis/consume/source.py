@@ -51,7 +51,8 @@ class StreamClaims(Claims[Entry]):
         self._sweep_at = 0.0
         self._ordered = subscription.ordered_by is not None
         self.rest: tuple[int, Sequence[bytes]] | None = None
-        self.gap = self._flows = False
+        self.gap = False
+        self._flows = False
         self.plain_until = 0.0
 
     async def _take(self, want: int, inline: int, claim: Claim) -> tuple[list[Entry], bool]:

@@ -126,7 +126,9 @@ class Pending:
         pairs = [part for row in rows for part in (row.id, 0)]
         return set(await self._renewals.run(scripts.HOLD, self._script_keys, *self._who, "", *pairs))
 
-    ours = existing = unlocked = renew
+    ours = renew
+    existing = renew
+    unlocked = renew
 
     async def mark(self, row: Entry, recovered: int) -> None:
         await self._hold("recovered", [(row.id, recovered)])

@@ -111,7 +111,8 @@ class Watcher:
                     self._socket = await self._client.connect()
                     self._heard = (0, 0)
                     self._socket.unblock = self._end_read
-                self._reading = reading = {self._bell: self._heard, **earliest(self._positions.values())}
+                reading = {self._bell: self._heard, **earliest(self._positions.values())}
+                self._reading = reading
                 self._is_ringing = False
                 ids = [b"%d-%d" % at for at in reading.values()]
                 command = pack(("XREAD", "BLOCK", _BLOCK * 1000, "COUNT", 1, "STREAMS", *reading, *ids))

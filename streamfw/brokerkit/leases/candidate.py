@@ -63,8 +63,12 @@ class Candidate:
     def __init__(self) -> None:
         self.members: dict[Member, str] = {}  # with what each reads
         self.changed = asyncio.Event()
-        self.stands_by = self.has_others = False
-        self.joins_at = self.fit_at = self._strained_until = self._computing = 0.0
+        self.stands_by = False
+        self.has_others = False
+        self.joins_at = 0.0
+        self.fit_at = 0.0
+        self._strained_until = 0.0
+        self._computing = 0.0
         self._watched: dict[Member, tuple[float | None, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
 

@@ -28,7 +28,8 @@ class Pace:
     """The times of some connections. `failing`: the last statement or attempt to connect had no answer."""
 
     def __init__(self) -> None:
-        self.term = self.silence = math.inf
+        self.term = math.inf
+        self.silence = math.inf
         self.failing = False
 
     def serve(self, term: float) -> None:

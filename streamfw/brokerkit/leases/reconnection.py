@@ -46,7 +46,8 @@ class Reconnection(Generic[Row]):
         self._table = table
         self._lost_rows = lost
         self._dropped = dropped
-        self.is_pending = self._has_moved = False
+        self.is_pending = False
+        self._has_moved = False
         self.foreign: set[RowId] = set()
         self._doubtful: list[Row] = []  # open when the connection was replaced
 
@@ -73,7 +74,8 @@ class Reconnection(Generic[Row]):
     async def start_over(self, register: Callable[[], Awaitable[None]]) -> None:
         """Register the group again, and check the open rows. After an error, that is still pending."""
         has_moved = self._has_moved
-        self.is_pending = self._has_moved = False
+        self.is_pending = False
+        self._has_moved = False
         self._doubtful = []
         try:
             await register()

@@ -90,7 +90,8 @@ class Renewer(Generic[Row]):
     def start(self, owner: Supervisor) -> None:
         """Start."""
         self._look()
-        self._tasks = tasks = owner.child()
+        tasks = owner.child()
+        self._tasks = tasks
         keep_renewing(tasks, "leases", self._renewing, self._lease, self.trouble)
         tasks.repeat("watching leases", self._watch, retry=retry_pause(self._lease))
 
@@ -115,7 +116,9 @@ class Renewer(Generic[Row]):
 
     def lose_lapsed(self, pump: PumpControl, by_lease: bool = True, until: float = math.inf) -> None:
         """Lose rows whose lease has ended by our clock. The pump may start the rest for two turns, or `until`."""
-        now = self._looked_at = time.monotonic()  # not loop time, which uvloop does not update within an iteration
+        # Not loop time, which uvloop does not update within an iteration.
+        now = time.monotonic()
+        self._looked_at = now
         if by_lease:
             self._lose_overdue(pump, now + self._margin)
             until = min(until, self._out.soonest(after=now + self._margin) - self._margin)
@@ -148,7 +151,8 @@ class Renewer(Generic[Row]):
         if not self._out.rows and not self.trouble.text:
             await self._any_rows()
             return pause
-        self._sent = sent = time.monotonic()
+        sent = time.monotonic()
+        self._sent = sent
         try:
             has_all = await self.renew()
             if self._is_slow:  # by our clock, the new leases count from before the wait

@@ -98,7 +98,8 @@ class TableSource(Source, Generic[Row]):
         self._poll_at = 0.0
         self.isolation = Isolation(self, subscription, self.out, table, self._idle)
         self._reconnection: Reconnection[Row] = Reconnection(self, table, self._lost_rows, self._dropped)
-        self._stopped = self._closed = False
+        self._stopped = False
+        self._closed = False
 
     @property
     def name(self) -> str:

@@ -89,7 +89,10 @@ class Dialect(ABC):
     """
 
     partial_indexes = True
-    lock = skip_locked = latest = unpadding = ""
+    lock = ""
+    skip_locked = ""
+    latest = ""
+    unpadding = ""
     longest_name: int | None = None
 
     @abstractmethod

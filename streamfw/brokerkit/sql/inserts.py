@@ -32,7 +32,8 @@ class Inserts:
         """Return the layout of a table as it was at most `fresh` seconds ago, by default a minute."""
         known = self._layouts.get(table)
         if known is None or time.monotonic() - known[0] >= (_FRESH if fresh is None else fresh):
-            known = self._layouts[table] = time.monotonic(), await self.read_layout(session, table)
+            known = time.monotonic(), await self.read_layout(session, table)
+            self._layouts[table] = known
         return known[1]
 
     async def store(

@@ -102,7 +102,8 @@ class Layout:
         if "queue" in roles and roles["queue"].exact != roles["queue"].sql:  # the first part can use an index
             self.scope = f"{self.scope} and {roles['queue'].exact} = ?"
             self.values = [queue, queue]
-        self.mine = self.wanted = f"{self.scope} and {self.unfinished}"
+        self.mine = f"{self.scope} and {self.unfinished}"
+        self.wanted = self.mine
         self.sequence = [roles["order"].sql, *self.ids] if "order" in roles else self.ids
         self.order = ", ".join([roles["priority"].sql, *self.sequence] if "priority" in roles else self.sequence)
         self.use_indexes(None, None)

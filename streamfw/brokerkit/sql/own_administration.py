@@ -41,7 +41,8 @@ async def _age(
     """
     columns = [layout.roles[role] for role in roles if role in layout.roles and not layout.roles[role].facts.is_flag]
     selected = ", ".join([column.sql for column in columns]) or "null"
-    first = now = await session.now()
+    first = await session.now()
+    now = first
     for place in range(len(columns) or 1):
         order = ", ".join([column.ordered for column in columns[place:] + columns[:place]]) or "1"
         sql = f"select {selected} from {layout.sql} where {where} order by {order} limit {_FIRST}"

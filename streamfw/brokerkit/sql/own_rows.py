@@ -118,7 +118,8 @@ def _take_roles(layout: Layout, row: TableRow, record: Record) -> None:
     if isinstance(attempts, int):
         row.attempt = attempts + 1 if attempts > 0 else 1
     if created is not None:
-        row.timestamp = row.due = (layout.roles["created"].time(created) or 0) / SECOND
+        row.timestamp = (layout.roles["created"].time(created) or 0) / SECOND
+        row.due = row.timestamp
     if headers and headers != "null":
         row.raw_headers = as_bytes(headers)
         row.may_ask = True

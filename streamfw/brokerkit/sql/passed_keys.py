@@ -39,7 +39,9 @@ class PassedKeys:
         self._dialect = dialect
         self.consumer = consumer
         self._marks: dict[frozenset[object], int] = {}
-        self._seen = self._seen_twice = self.lasting = frozenset[object]()
+        self._seen = frozenset[object]()
+        self._seen_twice = self._seen
+        self.lasting = self._seen
         self._seen_at = 0.0
 
     def behind(self, keys: Collection[object]) -> tuple[str, list[object]]:

@@ -147,7 +147,8 @@ class Queues:
         now = await session.now()
         for one in messages:
             if (error := self.refusal(one)) is None:
-                groups = known[one.name] = known.get(one.name) or await self.groups(session, one.name, one.kept)
+                groups = known.get(one.name) or await self.groups(session, one.name, one.kept)
+                known[one.name] = groups
                 if one.kept or any(groups):
                     due = now + int(one.delay * SECOND) + 1 if one.delay else None
                     content = one.message_id, one.key, self.dialect.stored_headers(one), one.body

@@ -37,7 +37,8 @@ class CallerUnit(UnitOfWork):
     """
 
     publishes = True
-    among_several = has_record = False
+    among_several = False
+    has_record = False
     job: ComingJob | None = None
 
     def record_with(self, messages: Sequence[Outgoing]) -> Record | None:

@@ -29,7 +29,8 @@ _WATCH: ContextVar[OrmWatch | None] = ContextVar("streamfw_orm_watch", default=N
 class OrmWatch:
     """A context manager. `end` ends the connection of a driver. `is_silent` asks the server about one, if it can."""
 
-    uses = running = 0
+    uses = 0
+    running = 0
     wait: tuple[Wait | None, object] = (None, None)
 
     def __init__(self, silence: SilenceCheck, end: Callable[[object], None], is_silent: Proof | None = None) -> None:

@@ -192,7 +192,8 @@ class _Slot:
         self._fleet = fleet
         self.number = number
         self.worker: Worker | None = None
-        self._has_run = self._is_done = False
+        self._has_run = False
+        self._is_done = False
         self._successor: Worker | None = None
         self._wish: asyncio.Future[bool] | None = None
         self._wished = asyncio.Event()
@@ -266,7 +267,8 @@ class _Slot:
         wish = self._take_wish()
         runs = False
         try:
-            worker = self.worker = await self._fleet.start(self.number)
+            worker = await self._fleet.start(self.number)
+            self.worker = worker
             runs = await worker.running()
         finally:
             _fulfil(wish, runs)
@@ -288,7 +290,8 @@ class _Slot:
         wish = self._take_wish()
         complete = False
         try:
-            new = self._successor = await self._fleet.start(self.number)
+            new = await self._fleet.start(self.number)
+            self._successor = new
             if not await self._proved(new):
                 self._say_kept(old, f"process {new.pid} {how_it_ended(await new.ended)}")
                 return old

@@ -94,7 +94,8 @@ class Reloader:
 
     async def _generation(self, watch: asyncio.Task[None]) -> int:
         self._changed.clear()
-        fleet = self._fleet = self._make()
+        fleet = self._make()
+        self._fleet = fleet
         running = supervisor_of(self).call("running the workers", fleet.run())
         try:
             await first_of(running, self._changed, self._draining, watch)

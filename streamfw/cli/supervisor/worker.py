@@ -77,7 +77,8 @@ class Worker:
 
     async def ask(self, what: Literal["report", "pause", "resume"], subscriber: str, seconds: float) -> FromWorker:
         """Return the worker's answer. Raises `CommandError` if it has ended or does not answer within `seconds`."""
-        self._count = number = self._count + 1
+        number = self._count + 1
+        self._count = number
         answer: asyncio.Future[FromWorker] = self._loop.create_future()
         self._requests[number] = answer
         try:

@@ -63,8 +63,10 @@ class StatementWatch:
     """
 
     _is_over = False
-    uses = running = 0
-    waited = cancelled = False
+    uses = 0
+    running = 0
+    waited = False
+    cancelled = False
     error: Exception | None = None
     on_own_commit: Callable[[], None] | None = None
     driver_wait: Callable[[], object] | None = None

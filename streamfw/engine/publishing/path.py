@@ -72,9 +72,12 @@ class PublishPath:
         self.destination = destination
         self.codec = codec
         self.caller_transaction = caller_transaction
-        self.reachability = reachability = Reachability()
-        self.preparer = preparer = Preparer(destination, codec)
-        self._targets = targets = Targets(destination, connection, reachability)
+        reachability = Reachability()
+        self.reachability = reachability
+        preparer = Preparer(destination, codec)
+        self.preparer = preparer
+        targets = Targets(destination, connection, reachability)
+        self._targets = targets
         self.transmitter = Transmitter(destination, targets, reachability, preparer.check, middleware, around, timed)
         self._jobs = jobs
         self.refusals = RefusalLog(destination.broker)
@@ -154,7 +157,8 @@ class PublishPath:
         using = options.pop("using", None)
         message = self.preparer.message(name, payload, options)
         message.using = None if using is None else self.caller_transaction(using)
-        message.unique = unique = Unique(key, if_waiting, window)
+        unique = Unique(key, if_waiting, window)
+        message.unique = unique
         message.allow_unroutable |= unheard
         check_sizes(message)
         self.check(message)

@@ -57,7 +57,8 @@ class Requester:
         await self._targets.connected(wait=False)
         decode = self._decoders.get(reply)
         if decode is None:
-            decode = self._decoders[reply] = self._codec.decoder(reply)
+            decode = self._codec.decoder(reply)
+            self._decoders[reply] = decode
         message = self._preparer.message(name, payload, options)
         message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
         message.reply_timeout = timeout

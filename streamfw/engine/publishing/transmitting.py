@@ -77,8 +77,10 @@ class Transmitter:
         self._blockages = Blockages()
         self._check = check
         self._timed = timed
-        self._waiting = self._waiting_bytes = 0
-        self.published = self.refused = 0
+        self._waiting = 0
+        self._waiting_bytes = 0
+        self.published = 0
+        self.refused = 0
         self.has_middleware = bool(middleware)
         # Middleware may store a message to send it later, so the check must come before the middleware. Without
         # middleware, `_send` does the check, which saves a call.

@@ -52,7 +52,8 @@ class Pump:
     def __init__(self, plan: Plan, failed: Callable[[BaseException], None], solo: Solo | None = None) -> None:
         self.plan = plan
         self.log = SubscriberLog(plan.where, plan.subscription)
-        self._life = life = Life(failed)
+        life = Life(failed)
+        self._life = life
         flow = Flow(plan, life, self.log)
         self.counters = flow.counters
         self.troubles = flow.troubles
@@ -66,8 +67,10 @@ class Pump:
         limits_keys = plan.limiter is not None and plan.limiter.counts_running_by_key
         by_key = limits_keys and plan.capabilities.settlement == "positional"
         self.handover = Handover(self.worker_pool.slots, plan.subscription.ordered_by is not None, plan.clock, by_key)
-        self._holds = holds = Holds(plan, flow, self.handover)
-        self._surplus = surplus = Surplus(plan, life, flow)
+        holds = Holds(plan, flow, self.handover)
+        self._holds = holds
+        surplus = Surplus(plan, life, flow)
+        self._surplus = surplus
         self._fetcher = Fetcher(plan, life, flow, surplus, Reopener(plan, life, flow, holds), self.handover)
         self.control = Control(plan, solo or Solo(), life, flow, holds, surplus, self.handover)
         self.pause = holds.pause

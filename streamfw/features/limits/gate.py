@@ -80,9 +80,11 @@ class Gate:
         self.key = key
         self.stored = stored or limit.is_shared_rate
         self.time_slice: TimeSlice | None = None
-        self._running = self.reserved = 0
+        self._running = 0
+        self.reserved = 0
         self.begins: deque[float] = deque()  # within the last `per` seconds
-        self.reserved_until = self.refused_until = -math.inf
+        self.reserved_until = -math.inf
+        self.refused_until = -math.inf
 
     def pause(self, now: float) -> float:
         """Return the seconds until another handler may begin. Infinite: when one has ended, or with more permits."""

@@ -63,7 +63,8 @@ class _Key:
         self.parked: OrderedDict[int, Delivery] = OrderedDict()
         self.called: Delivery | None = None
         self.timer: asyncio.TimerHandle | None = None
-        self.begun_at = self.away_until = -math.inf
+        self.begun_at = -math.inf
+        self.away_until = -math.inf
 
 
 class Limiter:

@@ -158,7 +158,8 @@ class _LockLimiter(Limiter):
         now = asyncio.get_running_loop().time()
         wait = self._waits.setdefault(key, _Wait())
         if wait.is_offered:
-            wait = self._waits[key] = _Wait(is_owed=now < wait.ended_at + _PATIENCE)
+            wait = _Wait(is_owed=now < wait.ended_at + _PATIENCE)
+            self._waits[key] = wait
         if not in_background:
             wait.asked_at = now
         if len(self._waits) > MOST:

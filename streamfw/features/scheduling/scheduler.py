@@ -114,7 +114,8 @@ class Scheduler(Component):
         while not self._ending.is_set():
             try:
                 last = await ScheduleStore.of(self._app.connection(one.broker)).fired(one.name, self.now())
-                due = self._next[one.name] = one.schedule.after(last)
+                due = one.schedule.after(last)
+                self._next[one.name] = due
                 now = self.now()  # before the look at the pause, which says nothing about a later time
                 if due > now:
                     self._troubles[one.name].worked()

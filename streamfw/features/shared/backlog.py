@@ -87,7 +87,8 @@ class Backlog:
         known = self.keys
         append = self.ring.append
         for key in keys:
-            key.busy = busy = key.busy - 1
+            busy = key.busy - 1
+            key.busy = busy
             if key.queued:
                 continue
             if busy:
@@ -206,7 +207,8 @@ class Backlog:
                 parked[name].count += 1
                 count -= 1
             elif (key := keys.get(name)) is None:
-                key = keys[name] = Key(name, array("q", (address,)), 0, True)
+                key = Key(name, array("q", (address,)), 0, True)
+                keys[name] = key
                 append(key)
             elif len(key.waiting) < share:
                 key.waiting.append(address)

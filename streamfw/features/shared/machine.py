@@ -82,7 +82,13 @@ class Machine:
         self.tried: dict[int, Tried] = {}
         self.timers: list[tuple[int, int]] = []
         self.epoch = ""
-        self.now = self.wall = self.digest = self.leased = self.seeks = self.scanner = self.scanned_at = 0
+        self.now = 0
+        self.wall = 0
+        self.digest = 0
+        self.leased = 0
+        self.seeks = 0
+        self.scanner = 0
+        self.scanned_at = 0
         self.last_pause = 0  # leases that are no claims have negative numbers
         self.returns = 0  # how often messages came back to a key that stayed locked; no part of the stored state
         self.came_back: dict[int, int] = {}  # since when tried messages wait, for their age; no part of it either
@@ -226,7 +232,8 @@ class Machine:
         for message in messages:
             address = message.address
             tried = message.tried
-            tried.claim = tried.lease = 0
+            tried.claim = 0
+            tried.lease = 0
             if not tried.done:
                 self.backlog.put(message.key.name, address)
             if tried.done or not (tried.attempts or tried.recovered):
@@ -266,7 +273,8 @@ class Machine:
         again = {}
         for address in filter(history.__contains__, addresses) if history else ():
             tried = history[address]
-            tried.claim = tried.lease = number
+            tried.claim = number
+            tried.lease = number
             tried.attempts += not repeated
             again[address] = (tried.attempts, tried.recovered, tried.first)
         return Grant(addresses, again, self.leases[number].began)

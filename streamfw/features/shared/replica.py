@@ -63,7 +63,8 @@ class Receiver:
         self.claim = claim
         self.repeats = repeats
         self.granted: asyncio.Future[Grant | None] = asyncio.get_running_loop().create_future()
-        self.impatient = self.under_way = False
+        self.impatient = False
+        self.under_way = False
         self.sent = 0.0
 
 
@@ -76,9 +77,12 @@ class Replica:
         self.what = what
         self.machine = Machine()
         self.writer = secrets.randbits(32) | 1
-        self.seen = self._stamp = self._weight = 0
+        self.seen = 0
+        self._stamp = 0
+        self._weight = 0
         self.receivers: dict[Receiver, None] = {}
-        self.paused = self.busy = False
+        self.paused = False
+        self.busy = False
         self.on_change: list[Callable[[], None]] = []
         self.on_reset: list[Callable[[], None]] = []
         self.on_loss: Callable[[Machine], Awaitable[None]] | None = None
@@ -89,7 +93,10 @@ class Replica:
         self._signal = Signal()
         self._clock = (0.0, 0)  # the same moment for the loop and for the machine
         self._disagreed = -math.inf
-        self._stale = self._loaded = self._closed = self._was_ready = False
+        self._stale = False
+        self._loaded = False
+        self._closed = False
+        self._was_ready = False
         self._task: asyncio.Task[None] | None = None
 
     def start(self, tasks: Supervisor) -> None:

@@ -44,7 +44,8 @@ class Returned:
         known = filter(None, map(machine.backlog.keys.get, first))
         keys = [key for key in known if key.locked and key.waiting and key.waiting[0] in tried]
         if self._state != (state := (seen, [(key.busy, key.waiting[0]) for key in keys])):
-            self._leased_from = first = dict.fromkeys([key.name for key in keys], float("inf"))
+            first = dict.fromkeys([key.name for key in keys], float("inf"))
+            self._leased_from = first
             for lease in machine.leases.values() if keys else ():
                 for address, key in zip(lease.addresses, lease.keys, strict=True):
                     if address < first.get(key.name, 0):

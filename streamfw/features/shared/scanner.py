@@ -65,10 +65,13 @@ class Scanner:
         self.error: Exception | None = None
         self._signal = Signal()
         self._asking: list[asyncio.Future[None]] = []
-        self._warned = self._due = self._alarm = -math.inf
+        self._warned = -math.inf
+        self._due = -math.inf
+        self._alarm = -math.inf
         self._looked = self._loop.time()
         self._resting: dict[int, float] = {}
-        self._used = self._proved = False
+        self._used = False
+        self._proved = False
         self._task: asyncio.Task[None] | None = None
 
     def start(self, tasks: Supervisor) -> None:
@@ -179,7 +182,8 @@ class Scanner:
         backlog = machine.backlog
         seeks = machine.seeks
         full = self._enough
-        survey = self.survey = await self._log.survey(dict(backlog.scanned), machine.epoch, 1 if full else MOST)
+        survey = await self._log.survey(dict(backlog.scanned), machine.epoch, 1 if full else MOST)
+        self.survey = survey
         replica.pause(survey.paused)
         if survey.due is not None:
             self._due = min(self._due, self._loop.time() + survey.due)

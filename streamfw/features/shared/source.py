@@ -100,13 +100,18 @@ class SharedSource(Source):
         self._hands = subscription.workers * (subscription.batch or 1)
         self._run = max(RUN, subscription.batch or 0) if subscription.ordered_by else 0
         self._burying = Trouble(log, f"{subscription!r}: publishing a dead letter")
-        self._buried_until = self._claimed_at = 0.0
+        self._buried_until = 0.0
+        self._claimed_at = 0.0
         self._caught_up = False
         self._retries: set[int] = set()
         self._put_back_soon: asyncio.TimerHandle | None = None
         self._follow_soon: asyncio.TimerHandle | None = None
         reader.replica.on_change.append(self._follow_later)
-        self._cautious = self._stopped = self._closed = self._repeating = self._for_room = False
+        self._cautious = False
+        self._stopped = False
+        self._closed = False
+        self._repeating = False
+        self._for_room = False
         host.shared_sources.append(self)
         subscription.pump.on_crowded = lambda: self._put_back_later(for_room=True)
 

@@ -62,7 +62,8 @@ class Ledger:
             if new := os.fstat(self._file.fileno()).st_size - self._read:
                 for line in os.pread(self._file.fileno(), new, self._read).split(b"\n")[:-1]:
                     entry = msgspec.json.decode(line, type=Entry)
-                    entry.place = self._read = self._read + len(line) + 1
+                    entry.place = self._read + len(line) + 1
+                    self._read = entry.place
                     self._kinds[entry.kind].append(entry)
             return [entry for entry in self._kinds[kind] if group in (None, entry.group)]
 

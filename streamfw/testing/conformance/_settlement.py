@@ -185,7 +185,8 @@ class SettlementConformance(ConformanceKit):
                 assert await member.settle([delivery], Retry(0.0)) == []
                 (delivery,) = await member.take(1)
             least = delivery.attempt if capabilities.attempts == "durable" else 1
-            noted = delivery.attempt = delivery.attempt + 1
+            noted = delivery.attempt + 1
+            delivery.attempt = noted
             member.source.note_attempt(delivery)
         async with self.member(self.another(broker), name) as successor:
             (delivery,) = await successor.take(1)

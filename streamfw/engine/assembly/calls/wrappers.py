@@ -68,7 +68,8 @@ def putting_aside(
         return None
 
     async def put_aside(delivery: Delivery, outcome: DeadLetter) -> None:
-        letter = whole = dead_letter_of(delivery, outcome, target, subscription.group)
+        letter = dead_letter_of(delivery, outcome, target, subscription.group)
+        whole = letter
         while True:
             try:
                 await send(connection(), letter)

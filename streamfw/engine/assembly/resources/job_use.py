@@ -57,7 +57,8 @@ class JobUse:
         self._groups = defaultdict[str, list[str]](list)  # by name
         if not self._given or any(self._given[0].check(ComponentUse(brokers=brokers, subscribers=(), publishes=False))):
             return
-        jobs = self._jobs = self._given[0]
+        jobs = self._given[0]
+        self._jobs = jobs
         relayed = {name: used for name in brokers if (used := outbox.of(name)) and used.store == jobs.store}
         twin = store.twin if jobs.store == store.name else None
         atomic = {**relayed, jobs.store: None}

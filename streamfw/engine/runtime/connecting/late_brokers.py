@@ -54,7 +54,8 @@ class LateBrokers:
     ) -> None:
         """Wait for the first try, at most for half of the time until `deadline`, and go on in the background."""
         loop = asyncio.get_running_loop()
-        trouble = self._troubles[name] = Trouble(logger, f"connecting to {what}")
+        trouble = Trouble(logger, f"connecting to {what}")
+        self._troubles[name] = trouble
         away: asyncio.Future[None] = loop.create_future()
         self._states[name] = reachability
         reachability.arrival = None  # of an earlier run
@@ -76,7 +77,8 @@ class LateBrokers:
             trouble.worked()
             reachability.publish_worked()
 
-        task = self._connecting[name] = self._tasks.call(f"connecting to {what}", keep_trying())
+        task = self._tasks.call(f"connecting to {what}", keep_trying())
+        self._connecting[name] = task
         task.add_done_callback(lambda _: None if self._is_joining else self._release(name))
         seconds = None if deadline is None else max(0.0, deadline - loop.time()) / 2
         await asyncio.wait([task, away], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)

@@ -30,7 +30,8 @@ class Reachability:
         self._clock = clock
         self._waiting: set[Signal] = set()
         self._woke = -math.inf
-        self._since = self._last = 0.0
+        self._since = 0.0
+        self._last = 0.0
         self._is_back = False  # the broker was reached after the last failed publish
         self.refusal: BaseException | None = None  # of the last publish, if it failed
         self.arrival: Arrival | None = None  # until a broker that was away at the start is ready

@@ -51,8 +51,10 @@ class Handover:
         self._ordered = ordered
         self._clock = clock
         self._by_key = by_key
-        self._tick_due = self._beat_due = math.inf
-        self._unblocked_at = self._vouched_until = -math.inf
+        self._tick_due = math.inf
+        self._beat_due = math.inf
+        self._unblocked_at = -math.inf
+        self._vouched_until = -math.inf
         self._spared: set[str] = set()  # ids of the messages whose loss was noticed after a block
         self._interrupted: set[str] = set()  # ids of the messages that the last orderly handover found running
         self.is_unwatched = ordered or by_key

@@ -68,7 +68,8 @@ class Holds:
 
     def pause(self) -> None:
         """Fetch and begin nothing until `resume`. The source stays open, so running handlers keep their claims."""
-        self._paused = self._handover.is_patient = True
+        self._paused = True
+        self._handover.is_patient = True
         self._room.block("paused")
         self._stop_workers()
 
@@ -79,7 +80,8 @@ class Holds:
 
     def resume(self) -> None:
         """Undo `pause`."""
-        self._paused = self._handover.is_patient = False
+        self._paused = False
+        self._handover.is_patient = False
         self._room.unblock("paused")
         self._go_on()
 

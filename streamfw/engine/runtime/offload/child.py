@@ -106,7 +106,8 @@ def main(fd: int) -> None:
     connection.sendall(framed(pickle.dumps(failure)))
     if failure is not None:
         return
-    handler_process.PARENT = parent = _Parent(connection, read)
+    parent = _Parent(connection, read)
+    handler_process.PARENT = parent
     while job := _frame(read):
         parent.waits = True
         answer = _done(functions, job)

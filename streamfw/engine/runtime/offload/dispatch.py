@@ -99,7 +99,8 @@ class Offload:
             async with Processes(size, self._targets, app, owner, spare=most - size) as self.processes:
                 yield
         finally:
-            self.processes = self.loop = None
+            self.processes = None
+            self.loop = None
             if self._threads is not None:
                 await self._threads.close()
 

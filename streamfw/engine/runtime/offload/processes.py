@@ -238,7 +238,10 @@ class _Child(asyncio.Protocol):
         self._buffer = bytearray()
         self._reply: asyncio.Future[bytes] | None = None
         self._end: asyncio.Future[None] = self._loop.create_future()
-        self._started = self.ready = self.gone = self.killed = False
+        self._started = False
+        self.ready = False
+        self.gone = False
+        self.killed = False
         self.jobs: Counter[int] = Counter()  # by target
 
     async def start(self, setup: bytes) -> None:

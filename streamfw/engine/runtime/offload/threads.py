@@ -79,7 +79,8 @@ class Threads:
             end = source.waiter()
         else:
             job = _Job(function, args, kwargs, slot, self._host.around_handler)
-            driver = source = asyncio.get_running_loop().create_task(self._host.run_handler(job.run))
+            driver = asyncio.get_running_loop().create_task(self._host.run_handler(job.run))
+            source = driver
             end = asyncio.wait((driver,))
         try:
             await end
@@ -168,7 +169,8 @@ class _Job:
         self._turn = threading.Lock()  # taken by the thread when it begins, or by the cancellation
         self._result: Any = None
         self._error: BaseException | None = None
-        self.ended = self.left = False
+        self.ended = False
+        self.left = False
         self.thread = 0
 
     def call_off(self) -> bool:
@@ -199,7 +201,8 @@ class _Job:
         """Return or raise the function's result. Call it once."""
         error = self._error
         result = self._result
-        self._error = self._result = None
+        self._error = None
+        self._result = None
         try:
             if error is not None:
                 raise error

@@ -45,11 +45,13 @@ class Streak:
         self._batch = batch
         self._clock = clock
         self._acknowledged: Callable[[], int] = lambda: 0
-        self._acknowledged_before = self._failures = 0
+        self._acknowledged_before = 0
+        self._failures = 0
         self._number = 0  # of the current streak
         self._first_failed_in: dict[str, int] = {}  # the number of a streak, by message id
         self._keys: set[Hashable] = set()
-        self._began = self._failed_at = 0.0
+        self._began = 0.0
+        self._failed_at = 0.0
         self._error = ""
         self.refusals = Refusals(clock)
         self._logged = False
@@ -103,7 +105,8 @@ class Streak:
         if not message.message_id:
             return message.attempt == 1
         known = self._first_failed_in
-        number = known[message.message_id] = known.pop(message.message_id, self._number)
+        number = known.pop(message.message_id, self._number)
+        known[message.message_id] = number
         if len(known) > _REMEMBERED:
             del known[next(iter(known))]
         return number == self._number

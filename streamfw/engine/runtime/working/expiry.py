@@ -103,7 +103,8 @@ class Expiry:
         return math.inf
 
     def _warn(self, message: Delivery, what: str) -> None:
-        self._counts[what] = count = self._counts.get(what, 0) + 1
+        count = self._counts.get(what, 0) + 1
+        self._counts[what] = count
         if (now := time.monotonic()) >= self._quiet_until.get(what, now):
             self._quiet_until[what] = now + _QUIET
             text = "message %s %s (%d so far; logged at most once per minute)"

@@ -96,9 +96,11 @@ class WorkerPool:
         self.shelf: list[Delivery] | None = None  # ready messages while the pump is held
         self.stopping = False
         self.leave_threads_after = math.inf  # the deadline of a drain that ends the process
-        self.stuck = self._told_stubborn = False
+        self.stuck = False
+        self._told_stubborn = False
         self.isolated = False
-        self.replaced = self.timeouts = 0
+        self.replaced = 0
+        self.timeouts = 0
         self.postponed = Postponed(plan, lanes)
         self.expiry = Expiry(plan)
         self.unchecked_until = math.inf  # by the clock; before a later begin, a worker asks `may_begin`
@@ -159,7 +161,10 @@ class WorkerPool:
             if message is None:
                 if self.stopping:
                     return
-                original = result = outcome = None  # an idle worker keeps no body in memory
+                # An idle worker keeps no body in memory.
+                original = None
+                result = None
+                outcome = None
                 await self.rest()
                 now = self._resume()
                 continue

@@ -51,7 +51,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
     Django creates the backend before the models are loaded, and once per thread, so it keeps no state.
     """
 
-    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
     task_class = TaskWithOptions
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
@@ -89,7 +92,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # Django has no types
             options["key"] = lock_key(task, lock, result.args, result.kwargs)
         if task.run_after is not None:
             options["delay"] = max(0.0, _seconds_until(task, result))
-        connection = options["using"] = _connection(self._alias, "enqueue")
+        connection = _connection(self._alias, "enqueue")
+        options["using"] = connection
         if unique := own and own.get("unique"):
             key = unique_key(task, unique, result.args, result.kwargs)
             with _transaction(connection, events.app, one_statement=False):

@@ -66,7 +66,8 @@ def handler_of(alias: Alias, sender: type, name: str, children: Children) -> Cal
     def handler(body: bytes) -> bytes:
         return _run(Call.of(body), alias, sender, children)
 
-    handler.__name__ = handler.__qualname__ = name
+    handler.__name__ = name
+    handler.__qualname__ = name
     return handler
 
 
@@ -121,7 +122,8 @@ def _call(result: TaskResult, details: Details, call: Call, children: Children |
     task = result.task
     slot = SLOT.get()
     progress = PROGRESS.get()
-    running = TASK_CALLS[slot] = TaskCall(task.module_path, in_child=children is not None)
+    running = TaskCall(task.module_path, in_child=children is not None)
+    TASK_CALLS[slot] = running
     try:
         if children is not None:
             return _wait_for_child(partial(children.call, result, details, call), slot, progress)

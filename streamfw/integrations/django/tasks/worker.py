@@ -102,7 +102,8 @@ def _enqueuer_of(alias: Alias, periodic: Periodic) -> Callable[[Message], str]:
             connection.commit()
         return str(result.id)
 
-    enqueue.__name__ = enqueue.__qualname__ = periodic.name
+    enqueue.__name__ = periodic.name
+    enqueue.__qualname__ = enqueue.__name__
     return enqueue
 
 
